@@ -13,11 +13,13 @@
     <maven.compiler.release>17</maven.compiler.release>
     <project.build.sourceEncoding>UTF-8</project.build.sourceEncoding>
     <grpc.version>1.83.1</grpc.version>
+    <!-- The version that grpc-java uses. Its generated code works with protobuf-java 3.25 and 4.x. -->
+    <protoc.version>3.25.9</protoc.version>
     <protobuf.version>4.36.2</protobuf.version>
   </properties>
 
   <dependencies>
-    <!-- Generated code needs the protobuf-java of its protoc, or a newer one. gRPC alone would bring an older one. -->
+    <!-- An application's own generated code may rely on this default, so it must never decrease. -->
     <dependency>
       <groupId>com.google.protobuf</groupId>
       <artifactId>protobuf-java</artifactId>
@@ -33,6 +35,13 @@
       <artifactId>grpc-stub</artifactId>
       <version>${grpc.version}</version>
     </dependency>
+    <!-- Before the transport, because a shaded jar keeps only the first of their service files, and DNS is in this one. -->
+    <dependency>
+      <groupId>io.grpc</groupId>
+      <artifactId>grpc-core</artifactId>
+      <version>${grpc.version}</version>
+      <scope>runtime</scope>
+    </dependency>
     <dependency>
       <groupId>io.grpc</groupId>
       <artifactId>grpc-netty-shaded</artifactId>
@@ -43,6 +52,12 @@
       <groupId>org.junit.jupiter</groupId>
       <artifactId>junit-jupiter</artifactId>
       <version>5.14.5</version>
+      <scope>test</scope>
+    </dependency>
+    <dependency>
+      <groupId>com.google.protobuf</groupId>
+      <artifactId>protobuf-java-util</artifactId>
+      <version>${protoc.version}</version>
       <scope>test</scope>
     </dependency>
   </dependencies>
@@ -66,8 +81,7 @@
           <excludes>
             <exclude>gossip/v1/peer*.proto</exclude>
           </excludes>
-          <checkStaleness>true</checkStaleness>
-          <protocArtifact>com.google.protobuf:protoc:${protobuf.version}:exe:${os.detected.classifier}</protocArtifact>
+          <protocArtifact>com.google.protobuf:protoc:${protoc.version}:exe:${os.detected.classifier}</protocArtifact>
           <pluginId>grpc-java</pluginId>
           <pluginArtifact>io.grpc:protoc-gen-grpc-java:${grpc.version}:exe:${os.detected.classifier}</pluginArtifact>
         </configuration>
@@ -118,6 +132,18 @@
   </build>
 
   <profiles>
+    <!-- The library itself is compiled against the oldest runtime. This profile is never active for an application. -->
+    <profile>
+      <id>oldest-protobuf</id>
+      <activation>
+        <file>
+          <exists>${basedir}/src/main/java/io/gossip/client/GossipClient.java</exists>
+        </file>
+      </activation>
+      <properties>
+        <protobuf.version>${protoc.version}</protobuf.version>
+      </properties>
+    </profile>
     <!-- `mvn -Plint install` fails on any warning of javac, of its Javadoc checks, or of Error Prone. -->
     <profile>
       <id>lint</id>

@@ -6,6 +6,9 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.stream.Collectors.joining;
 
 import io.gossip.client.Link.Health;
+import io.grpc.CallOptions;
+import io.grpc.Context;
+import io.grpc.Contexts;
 import io.grpc.Deadline;
 import io.grpc.Status;
 import java.time.Duration;
@@ -13,9 +16,13 @@ import java.util.ArrayList;
 import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
-import java.util.concurrent.ExecutorService;
-import java.util.concurrent.Executors;
+import java.util.concurrent.Executor;
+import java.util.concurrent.Semaphore;
+import java.util.concurrent.SynchronousQueue;
+import java.util.concurrent.ThreadPoolExecutor;
+import java.util.concurrent.TimeUnit;
 import java.util.function.BooleanSupplier;
+import java.util.function.Consumer;
 
 /**
  * Chooses the one node that all calls and streams use.
@@ -29,24 +36,25 @@ final class Connection {
   private static final Duration CHECK_INTERVAL = Duration.ofMillis(200);
   private static final Duration MIN_STAY = Duration.ofSeconds(5);
   private static final int MIN_DIALS_PER_ROUND = 3; // one address may lead to several nodes
+  private static final Duration RELOAD_INTERVAL = Duration.ofSeconds(1);
+  private static final int MAX_STREAMS = 990; // a node allows 1,000 calls on a connection, and gRPC silently queues the others
 
-  /** Runs the search, the streams, and the calls of stubs. */
-  final ExecutorService threads = Executors.newCachedThreadPool(task -> {
-    var thread = new Thread(task, "gossip-grpc");
-    thread.setDaemon(true);
-    return thread;
-  });
+  /** Runs the search, the streams and the listeners. It is never shut down, because listeners must still learn of the close. */
+  final Executor threads = new ThreadPoolExecutor(0, Integer.MAX_VALUE, 5, TimeUnit.SECONDS, new SynchronousQueue<>(), Connection::newThread);
+  final Waits waits = new Waits(Connection::newThread);
 
+  private final Semaphore streamSlots = new Semaphore(MAX_STREAMS);
   private final Settings settings;
   private final List<Link> candidates = new ArrayList<>();
   private final List<Link> retired = new ArrayList<>();
   private final Map<String, GossipException> problems = new LinkedHashMap<>(); // of this search, by address
-  private Link current;
+  private volatile Link current;
   private int dials; // of this search
   private Deadline nextDial = Times.after(Duration.ZERO);
   private Deadline stagger = nextDial;
   private Deadline staysUntil = nextDial; // in spite of rejections
-  private boolean isClosed;
+  private Deadline nextReload = nextDial;
+  private volatile boolean isClosed;
 
   Connection(Settings settings) {
     this.settings = settings;
@@ -63,11 +71,43 @@ final class Connection {
     return current;
   }
 
-  synchronized boolean isUp() {
+  /** Like {@link #awaitLink}, without blocking. */
+  void whenLinked(Deadline deadline, Context context, Consumer<Link> onLink, Consumer<GossipException> onFailure) {
+    if (isUp()) {
+      onLink.accept(current);
+      return;
+    }
+    waits.add(() -> isClosed || isUp() || isRefused(), deadline, context, () -> {
+      if (context.isCancelled() && !deadline.isExpired()) {
+        onFailure.accept(new GossipException(Contexts.statusFromCancelled(context), null, false));
+      } else if (isUp()) {
+        onLink.accept(current);
+      } else {
+        onFailure.accept(problem());
+      }
+    });
+  }
+
+  /** Returns where the listener of a stub's call runs. A direct executor must not get the thread that all calls share. */
+  Executor chooseExecutor(CallOptions options) {
+    Executor given = options.getExecutor();
+    return given == null ? threads : task -> threads.execute(() -> given.execute(task));
+  }
+
+  /** Counts a stream until its context is cancelled. Throws if it would leave no room for calls. */
+  void admitStream(Context stream) {
+    if (!streamSlots.tryAcquire()) {
+      throw GossipException.withReason(Status.RESOURCE_EXHAUSTED, "WATCH_LIMIT",
+          "this client already has " + MAX_STREAMS + " streams, the limit for one connection; watch a common prefix, or create another client");
+    }
+    stream.addListener(ended -> streamSlots.release(), Runnable::run);
+  }
+
+  boolean isUp() {
     return !isClosed && current != null && current.health() != Health.DOWN;
   }
 
-  synchronized boolean isClosed() {
+  boolean isClosed() {
     return isClosed;
   }
 
@@ -96,14 +136,29 @@ final class Connection {
       link.hasRejected = true;
     } else if (error.reason().equals("UNAUTHENTICATED")) { // a new link reads the token file again
       link.isExpiring = true;
+      link.hasRejected = true; // and another node may have a newer access file
     }
     notifyAll();
   }
 
   /** Backs off before a retry, but no longer than until the link is replaced. */
   synchronized void awaitRetry(Link link, GossipException error, int failures, Deadline deadline) throws InterruptedException {
-    Duration backoff = Times.backoff(failures, Duration.ofSeconds(error.isPermanent() ? 10 : 1));
-    await(() -> link != null && link != current, Times.after(backoff.plus(error.retryDelay())).minimum(deadline));
+    await(() -> link != null && link != current, findBackoffEnd(error, failures).minimum(deadline));
+  }
+
+  /** Like {@link #awaitRetry}, without blocking. */
+  void afterBackoff(Link link, GossipException error, int failures, Deadline deadline, Context context, Runnable action) {
+    waits.add(() -> isClosed || link != current, findBackoffEnd(error, failures).minimum(deadline), context, action);
+  }
+
+  private static Deadline findBackoffEnd(GossipException error, int failures) {
+    return Times.after(Times.backoff(failures, Duration.ofSeconds(error.isPermanent() ? 10 : 1)).plus(error.retryDelay()));
+  }
+
+  private static Thread newThread(Runnable task) {
+    var thread = new Thread(task, "gossip-grpc");
+    thread.setDaemon(true);
+    return thread;
   }
 
   synchronized void close() {
@@ -114,8 +169,7 @@ final class Connection {
       retired.add(current);
     }
     retired.forEach(link -> link.channel.shutdownNow());
-    threads.shutdown();
-    notifyAll();
+    wake();
   }
 
   private synchronized void await(BooleanSupplier condition, Deadline deadline) throws InterruptedException {
@@ -126,14 +180,16 @@ final class Connection {
 
   private synchronized void wake() {
     notifyAll();
+    waits.checkConditions();
   }
 
-  private boolean isRefused() {
+  private synchronized boolean isRefused() {
     return problems.keySet().containsAll(settings.addresses()) && problems.values().stream().allMatch(GossipException::isPermanent);
   }
 
   private synchronized void run() {
     while (!isClosed) {
+      checkCredentials();
       if (current != null && current.health() == Health.GOOD && !current.isExpiring && !current.hasRejected) {
         endSearch();
       } else {
@@ -143,6 +199,16 @@ final class Connection {
         wait(CHECK_INTERVAL.toMillis());
       } catch (InterruptedException stopped) {
         close();
+      }
+    }
+  }
+
+  private void checkCredentials() {
+    if (current != null && nextReload.isExpired()) {
+      nextReload = Times.after(RELOAD_INTERVAL);
+      var files = settings.readFiles();
+      if (!files.contains("") && !files.equals(current.files)) { // a missing or empty file is being replaced
+        current.isExpiring = true;
       }
     }
   }
@@ -181,18 +247,28 @@ final class Connection {
     if (there != here) { // a degraded node is the last resort
       return there.compareTo(here) > 0 && (there == Health.GOOD || round() > 0);
     }
-    return there != Health.DOWN && (current.isExpiring || (there == Health.GOOD && !candidate.nodeId().equals(current.nodeId())));
+    if (there == Health.DOWN) {
+      return false;
+    }
+    if (candidate.nodeId().equals(current.nodeId())) {
+      return current.isExpiring;
+    }
+    // Behind one address, a renewal looks for its own node for a round.
+    return (there == Health.GOOD && current.hasRejected) || (current.isExpiring && round() > 0);
   }
 
   private int round() {
     return dials / Math.max(settings.addresses().size(), MIN_DIALS_PER_ROUND);
   }
 
-  /** The addresses in order of preference. That of the current link comes last, unless the link only needs renewal. */
+  /** The addresses in order of preference. That of the current link comes last, but a healthy link is renewed at its own. */
   private String nextAddress() {
+    if (current != null && current.isExpiring && !current.hasRejected && current.health() == Health.GOOD) {
+      return current.address;
+    }
     var order = new ArrayList<>(settings.addresses());
     if (current != null && order.remove(current.address)) {
-      order.add(current.isExpiring && current.health() == Health.GOOD ? 0 : order.size(), current.address);
+      order.add(current.address);
     }
     return order.get(dials % order.size());
   }
@@ -213,7 +289,7 @@ final class Connection {
     if (problems.put(address, problem) == null && !isUp() && problems.keySet().containsAll(settings.addresses())) {
       LOG.log(WARNING, problem().getMessage());
     }
-    notifyAll();
+    wake();
   }
 
   private void moveTo(Link next) {
@@ -229,7 +305,7 @@ final class Connection {
     current = next;
     endSearch();
     nextDial = Times.after(Times.backoff(1, Duration.ofSeconds(1))); // the next connection may fail at once too
-    notifyAll();
+    wake();
   }
 
   private void endSearch() {

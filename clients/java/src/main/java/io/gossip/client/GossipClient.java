@@ -8,6 +8,7 @@ import io.gossip.v1.ClusterServiceWaitForCopiesRequest;
 import io.gossip.v1.Condition;
 import io.gossip.v1.Conflict;
 import io.gossip.v1.CounterServiceAddRequest;
+import io.gossip.v1.CounterServiceGetRequest;
 import io.gossip.v1.CounterServiceGrpc;
 import io.gossip.v1.DiscoveryServiceGrpc;
 import io.gossip.v1.DiscoveryServiceResolveRequest;
@@ -22,10 +23,11 @@ import io.gossip.v1.KeyValueServiceApplyResponse;
 import io.gossip.v1.KeyValueServiceDeleteRequest;
 import io.gossip.v1.KeyValueServiceGetRequest;
 import io.gossip.v1.KeyValueServiceGrpc;
+import io.gossip.v1.KeyValueServiceListRequest;
+import io.gossip.v1.KeyValueServiceListResponse;
 import io.gossip.v1.KeyValueServicePutRequest;
 import io.gossip.v1.Registration;
 import io.gossip.v1.Value;
-import io.grpc.CallOptions;
 import io.grpc.Channel;
 import io.grpc.Context;
 import io.grpc.Deadline;
@@ -36,11 +38,13 @@ import java.time.Duration;
 import java.util.Arrays;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Consumer;
 import java.util.function.Function;
+import java.util.stream.Stream;
 
 /**
  * A connection to a gossip-grpc cluster. It is thread-safe, so create one per process.
@@ -57,13 +61,27 @@ public final class GossipClient implements AutoCloseable {
   private final String holder; // identifies this process in registrations
   private final String zone;
   private final Duration timeout;
+  private final UpdateQueues updates;
+  private final Receipt receipt; // null except in a view
 
-  private GossipClient(Connection connection, Calls calls, String holder, String zone, Duration timeout) {
-    this.connection = connection;
-    this.calls = calls;
-    this.holder = holder;
+  private GossipClient(Settings settings, String zone, Duration timeout) {
+    connection = new Connection(settings);
+    calls = new Calls(connection, settings.addresses().size() > 1);
+    updates = new UpdateQueues(connection.waits.executor);
+    holder = UUID.randomUUID().toString();
+    receipt = null;
     this.zone = zone;
     this.timeout = timeout;
+  }
+
+  private GossipClient(GossipClient viewed, Duration timeout, Receipt receipt) {
+    connection = viewed.connection;
+    calls = viewed.calls;
+    updates = viewed.updates;
+    holder = viewed.holder;
+    zone = viewed.zone;
+    this.timeout = timeout;
+    this.receipt = receipt;
   }
 
   /** Creates a client from the environment; see {@link Builder#environment}. */
@@ -78,12 +96,20 @@ public final class GossipClient implements AutoCloseable {
 
   /** Returns a view of this client with another timeout. Closing either closes both. */
   public GossipClient withTimeout(Duration timeout) {
-    return new GossipClient(connection, calls, holder, zone, checkTimeout(timeout));
+    return new GossipClient(this, checkTimeout(timeout), receipt);
+  }
+
+  /**
+   * Returns a view of this client that adds its writes to a receipt. Its reads see the receipt's writes at any node, and its
+   * {@link #waitForCopies} waits for those writes. The same holds for stubs on its channel. Closing either closes both.
+   */
+  public GossipClient withReceipt(Receipt receipt) {
+    return new GossipClient(this, timeout, Objects.requireNonNull(receipt, "receipt"));
   }
 
   /** Returns the channel for generated stubs. Their unary calls fail over like the methods here. Their streams do not resume. */
   public Channel channel() {
-    return new StubChannel(connection, calls, this::deadline);
+    return new StubChannel(connection, calls, this::deadline, receipt);
   }
 
   /** Returns a key's text. Throws IllegalStateException if the value is binary. */
@@ -94,6 +120,14 @@ public final class GossipClient implements AutoCloseable {
   /** Returns a key's entry, which may have a binary value. */
   public Optional<Entry> getEntry(String key) {
     return read(key, deadline());
+  }
+
+  /** Returns the entries with a prefix, in order of their keys. The stream fetches each page with a call, so it is no snapshot. */
+  public Stream<Entry> list(String prefix) {
+    Function<String, KeyValueServiceListResponse> fetch = token ->
+        call(KeyValueServiceGrpc.getListMethod(), KeyValueServiceListRequest.newBuilder().setPrefix(prefix).setPageToken(token).build(), deadline());
+    return Stream.iterate(fetch.apply(""), Objects::nonNull, page -> page.getNextPageToken().isEmpty() ? null : fetch.apply(page.getNextPageToken()))
+        .flatMap(page -> page.getEntriesList().stream());
   }
 
   /** Writes a key unconditionally. */
@@ -108,7 +142,12 @@ public final class GossipClient implements AutoCloseable {
 
   /** Writes a key that expires. */
   public void put(String key, String text, Duration ttl) {
-    var request = KeyValueServicePutRequest.newBuilder().setKey(key).setValue(toValue(text)).setTtl(Times.toMessage(ttl));
+    put(key, toValue(text), ttl);
+  }
+
+  /** Writes a key that expires, with a value that may be binary. */
+  public void put(String key, Value value, Duration ttl) {
+    var request = KeyValueServicePutRequest.newBuilder().setKey(key).setValue(value).setTtl(Times.toMessage(ttl));
     call(KeyValueServiceGrpc.getPutMethod(), request.build(), deadline());
   }
 
@@ -119,14 +158,30 @@ public final class GossipClient implements AutoCloseable {
 
   /** Writes a key unless it has a value, and returns whether it did. Like {@link #update}, this is no lock. */
   public boolean create(String key, String text) {
-    return !replace(key, Optional.empty(), toValue(text), deadline()).hasConflict();
+    return create(key, toValue(text));
+  }
+
+  /** Creates a key with a value that may be binary. */
+  public boolean create(String key, Value value) {
+    return !replace(key, Optional.empty(), ApplyPut.newBuilder().setValue(value), deadline()).hasConflict();
+  }
+
+  /** Creates a key that expires. */
+  public boolean create(String key, String text, Duration ttl) {
+    return create(key, toValue(text), ttl);
+  }
+
+  /** Creates a key that expires, with a value that may be binary. */
+  public boolean create(String key, Value value, Duration ttl) {
+    return !replace(key, Optional.empty(), ApplyPut.newBuilder().setValue(value).setTtl(Times.toMessage(ttl)), deadline()).hasConflict();
   }
 
   /**
    * Changes a key's text with a conditional write, and returns the new text. The key keeps its expiry time.
    *
    * <p>If another client was faster, {@code change} runs again, so it must have no side effects. A change is never applied twice.
-   * This is no lock: a concurrent {@link #put}, or a write at another site, may still win.
+   * This is no lock: a concurrent {@link #put}, or a write at another site, may still win. The updates of one client take turns
+   * for each key.
    */
   public String update(String key, Function<Optional<String>, String> change) {
     return updateEntry(key, entry -> toValue(change.apply(entry.map(GossipClient::readText)))).getText();
@@ -135,10 +190,20 @@ public final class GossipClient implements AutoCloseable {
   /** Like {@link #update}, for values that may be binary. */
   public Value updateEntry(String key, Function<Optional<Entry>, Value> change) {
     Deadline deadline = deadline();
+    try (var turn = updates.joinQueue(key)) {
+      if (!turn.await(deadline)) {
+        String problem = "the update of " + key + " has timed out behind others of this client; nothing was written";
+        throw connection.isUp() ? new GossipException(Status.DEADLINE_EXCEEDED, problem) : connection.problem();
+      }
+      return retryUpdate(key, entry -> turn.runFunction(change, entry), deadline);
+    }
+  }
+
+  private Value retryUpdate(String key, Function<Optional<Entry>, Value> change, Deadline deadline) {
     Optional<Entry> entry = read(key, deadline);
     for (int conflicts = 1; ; conflicts++) {
       Value value = change.apply(entry);
-      var response = replace(key, entry, value, deadline);
+      var response = replace(key, entry, ApplyPut.newBuilder().setValue(value).setKeepExpiry(true), deadline);
       if (!response.hasConflict()) {
         return value;
       }
@@ -154,26 +219,57 @@ public final class GossipClient implements AutoCloseable {
 
   /** Adds to a counter, and returns its new value. The amount counts once, however often the call is retried. */
   public long add(String key, long amount) {
-    var request = CounterServiceAddRequest.newBuilder().setKey(key).setAmount(amount);
+    return add(key, amount, "");
+  }
+
+  /** Adds to a counter. Calls with the same request ID count once, also from different processes. */
+  public long add(String key, long amount, String requestId) {
+    var request = CounterServiceAddRequest.newBuilder().setKey(key).setAmount(amount).setRequestId(requestId);
     return call(CounterServiceGrpc.getAddMethod(), request.build(), deadline()).getCounter().getValue();
+  }
+
+  /** Returns a counter's value at the connected node. A counter that does not exist reads as 0. */
+  public long getCounter(String key) {
+    return call(CounterServiceGrpc.getGetMethod(), CounterServiceGetRequest.newBuilder().setKey(key).build(), deadline()).getCounter().getValue();
   }
 
   /** Publishes an event once, however often the call is retried. */
   public void publish(String topic, String text) {
-    var request = EventServicePublishRequest.newBuilder().setTopic(topic).setPayload(toValue(text));
+    publish(topic, toValue(text));
+  }
+
+  /** Publishes an event with a payload that may be binary. */
+  public void publish(String topic, Value payload) {
+    publish(topic, payload, "");
+  }
+
+  /** Publishes an event. Calls with the same request ID count once, also from different processes. */
+  public void publish(String topic, String text, String requestId) {
+    publish(topic, toValue(text), requestId);
+  }
+
+  /** Publishes an event with a request ID, and a payload that may be binary. */
+  public void publish(String topic, Value payload, String requestId) {
+    var request = EventServicePublishRequest.newBuilder().setTopic(topic).setPayload(payload).setRequestId(requestId);
     call(EventServiceGrpc.getPublishMethod(), request.build(), deadline());
   }
 
   /**
    * Waits until {@code nodes} other nodes have all writes that this client has made, also those before a failover.
    *
-   * <p>A timeout has the reason COPIES_MISSING, and undoes nothing. After SESSION_LOST, write the data again.
+   * <p>A timeout has the reason COPIES_MISSING, and undoes nothing. After SESSION_LOST, write the data again. A thread's lost
+   * write fails its waits until then. If a request changes its thread or shares one, use {@link #withReceipt}.
    */
   public void waitForCopies(int nodes) {
     if (nodes < 1) {
       throw new IllegalArgumentException("nodes must be at least 1, but is " + nodes);
     }
-    call(ClusterServiceGrpc.getWaitForCopiesMethod(), ClusterServiceWaitForCopiesRequest.newBuilder().setNodes(nodes).build(), deadline());
+    waitForCopies(ClusterServiceWaitForCopiesRequest.newBuilder().setNodes(nodes).build());
+  }
+
+  /** Waits for copies that may have to be at another site or in a zone, and returns the IDs of the nodes that hold them. */
+  public List<String> waitForCopies(ClusterServiceWaitForCopiesRequest request) {
+    return call(ClusterServiceGrpc.getWaitForCopiesMethod(), request, deadline()).getCopiesList().stream().map(copy -> copy.getNodeId()).toList();
   }
 
   /** Returns the healthy instances of a service that have all the tags, nearest first. */
@@ -207,6 +303,11 @@ public final class GossipClient implements AutoCloseable {
   /** Keeps a local copy of the keys with a prefix. The listener runs when the copy is loaded, and after changes. */
   public Mirror mirror(String prefix, Consumer<Mirror> onChange) {
     return start(new Mirror(connection, prefix, onChange));
+  }
+
+  /** Passes each key with a prefix to the listener, and then every change. */
+  public KeyWatch watch(String prefix, Consumer<KeyChange> onChange) {
+    return start(new KeyWatch(connection, prefix, onChange));
   }
 
   /** Receives the events of a topic, or of a prefix that ends in {@code *}. A possible loss of events is logged. */
@@ -247,8 +348,7 @@ public final class GossipClient implements AutoCloseable {
     try {
       Thread.sleep(millis);
     } catch (InterruptedException interrupted) {
-      Thread.currentThread().interrupt();
-      throw new GossipException(Status.CANCELLED, "the thread was interrupted");
+      throw GossipException.afterInterrupt();
     }
   }
 
@@ -259,7 +359,7 @@ public final class GossipClient implements AutoCloseable {
   }
 
   private <Q, R> R call(MethodDescriptor<Q, R> method, Q request, Deadline deadline) {
-    return calls.call(method, request, CallOptions.DEFAULT.withDeadline(deadline));
+    return calls.call(method, request, deadline, receipt);
   }
 
   private <S extends ResumingStream> S start(S stream) {
@@ -278,11 +378,10 @@ public final class GossipClient implements AutoCloseable {
     }
   }
 
-  private KeyValueServiceApplyResponse replace(String key, Optional<Entry> expected, Value value, Deadline deadline) {
+  private KeyValueServiceApplyResponse replace(String key, Optional<Entry> expected, ApplyPut.Builder put, Deadline deadline) {
     var condition = Condition.newBuilder().setKey(key).setAbsent(true);
     expected.ifPresent(entry -> condition.setDot(entry.getDot()));
-    var put = ApplyPut.newBuilder().setKey(key).setValue(value).setKeepExpiry(true);
-    var request = KeyValueServiceApplyRequest.newBuilder().addConditions(condition).addPuts(put).setReturnConflict(true);
+    var request = KeyValueServiceApplyRequest.newBuilder().addConditions(condition).addPuts(put.setKey(key)).setReturnConflict(true);
     return call(KeyValueServiceGrpc.getApplyMethod(), request.build(), deadline);
   }
 
@@ -388,8 +487,7 @@ public final class GossipClient implements AutoCloseable {
     /** Creates the client. It connects in the background, so this succeeds even if no node is running. */
     public GossipClient build() {
       String authority = serverName != null ? serverName : ca != null ? "gossip-grpc" : "";
-      var connection = new Connection(new Settings(addresses, usesTls, ca, certificate, key, authority, token, tokenFile, name));
-      return new GossipClient(connection, new Calls(connection, addresses.size() > 1), UUID.randomUUID().toString(), zone, timeout);
+      return new GossipClient(new Settings(addresses, usesTls, ca, certificate, key, authority, token, tokenFile, name), zone, timeout);
     }
 
     /** {@code docker run --env-file} passes on the quotes in its file. */

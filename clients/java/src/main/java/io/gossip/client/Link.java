@@ -3,14 +3,23 @@ package io.gossip.client;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import io.gossip.client.Link.Health;
 import io.gossip.v1.ClusterServiceGrpc;
 import io.gossip.v1.ClusterServiceWatchNodeRequest;
 import io.gossip.v1.ClusterServiceWatchNodeResponse;
+import io.gossip.v1.SyncStatus;
+import io.grpc.CallOptions;
+import io.grpc.Channel;
+import io.grpc.ClientCall;
+import io.grpc.ClientInterceptor;
 import io.grpc.Context;
 import io.grpc.Deadline;
 import io.grpc.Grpc;
+import io.grpc.LoadBalancerRegistry;
 import io.grpc.ManagedChannel;
 import io.grpc.Metadata;
+import io.grpc.MethodDescriptor;
+import io.grpc.NameResolverRegistry;
 import io.grpc.Status;
 import io.grpc.stub.MetadataUtils;
 import io.grpc.stub.StreamObserver;
@@ -31,6 +40,8 @@ final class Link {
 
   final String address;
   final ManagedChannel channel;
+  /** The contents of the files with this link's credentials. */
+  final List<String> files;
   /** Is cancelled when the client stops using this link. */
   final Context.CancellableContext inUse = Context.ROOT.withCancellation();
   /** Whether the connection must be replaced soon, if only by another one to the same node. */
@@ -46,9 +57,10 @@ final class Link {
   /** Starts to connect. A node of another cluster than {@code cluster} rejects all calls, unless that is null. */
   Link(String address, Settings settings, String cluster, Runnable onChange) {
     this.address = address;
+    checkProviders();
+    files = settings.readFiles(); // first, so that a change in between causes a renewal
     var metadata = new Metadata();
     metadata.put(key("gossip-client"), settings.introduce());
-    metadata.put(key("gossip-max-silence"), "20"); // proxies close idle streams
     String token = settings.loadToken();
     if (!token.isEmpty()) {
       metadata.put(key("authorization"), "Bearer " + token);
@@ -65,7 +77,7 @@ final class Link {
         .keepAliveTime(10, SECONDS)
         .keepAliveTimeout(5, SECONDS)
         .maxInboundMessageSize(16 << 20)
-        .intercept(MetadataUtils.newAttachHeadersInterceptor(metadata));
+        .intercept(MetadataUtils.newAttachHeadersInterceptor(metadata), new Keepalives());
     if (settings.usesTls() && !settings.serverName().isEmpty()) {
       builder.overrideAuthority(settings.serverName());
     }
@@ -73,6 +85,14 @@ final class Link {
     silentAt = Times.after(FIRST_HEARTBEAT_TIMEOUT);
     var stub = ClusterServiceGrpc.newStub(channel).withInterceptors(MetadataUtils.newCaptureMetadataInterceptor(headers, new AtomicReference<>()));
     inUse.run(() -> stub.watchNode(ClusterServiceWatchNodeRequest.getDefaultInstance(), new Heartbeats(onChange)));
+  }
+
+  private static void checkProviders() {
+    if (NameResolverRegistry.getDefaultRegistry().getProviderForScheme("dns") == null
+        || LoadBalancerRegistry.getDefaultRegistry().getProvider("pick_first") == null) {
+      throw new IllegalStateException("gRPC lacks its DNS resolver or its load balancer; a fat jar must merge the files in META-INF/services, "
+          + "with ServicesResourceTransformer in Maven's Shade plugin, or mergeServiceFiles() in Gradle's Shadow plugin");
+    }
   }
 
   private static Metadata.Key<String> key(String name) {
@@ -92,6 +112,10 @@ final class Link {
       case SYNC_STATUS_IN_SYNC, SYNC_STATUS_CATCHING_UP -> last.getDiskProblem().isEmpty() ? Health.GOOD : Health.DEGRADED;
       default -> Health.DEGRADED;
     };
+  }
+
+  boolean isInSync() {
+    return health() != Health.DOWN && heartbeat.getSyncStatus() == SyncStatus.SYNC_STATUS_IN_SYNC;
   }
 
   /** Why the client would leave this node. */
@@ -119,6 +143,17 @@ final class Link {
   void retire() {
     inUse.cancel(null);
     channel.shutdown();
+  }
+
+  private static final class Keepalives implements ClientInterceptor {
+    private static final Metadata.Key<String> MAX_SILENCE = key("gossip-max-silence");
+
+    @Override
+    public <Q, R> ClientCall<Q, R> interceptCall(MethodDescriptor<Q, R> method, CallOptions options, Channel next) {
+      var metadata = new Metadata();
+      metadata.put(MAX_SILENCE, String.valueOf(Watchdog.chooseKeepalive(method)));
+      return MetadataUtils.newAttachHeadersInterceptor(metadata).interceptCall(method, options, next);
+    }
   }
 
   private final class Heartbeats implements StreamObserver<ClusterServiceWatchNodeResponse> {

@@ -7,6 +7,7 @@ import io.gossip.v1.DiscoveryServiceGrpc;
 import io.gossip.v1.DiscoveryServiceHoldRequest;
 import io.gossip.v1.Registration;
 import io.grpc.Context;
+import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.concurrent.CompletableFuture;
@@ -15,8 +16,12 @@ import java.util.concurrent.CompletableFuture;
 public final class RegisteredInstance extends ResumingStream {
   private static final long OVERLAP_SECONDS = 5;
   private static final int MAX_EARLIER_CALLS = 16;
+  private static final Duration DRAIN_WAIT = Duration.ofSeconds(5);
+  private static final Duration ACCEPT_WAIT = Duration.ofSeconds(2);
 
-  private final DiscoveryServiceHoldRequest request;
+  private DiscoveryServiceHoldRequest request;
+  private volatile boolean shouldDrain;
+  private volatile boolean isDrained;
   private final Deque<Context.CancellableContext> earlierCalls = new ArrayDeque<>(); // at nodes that the client has left
 
   RegisteredInstance(Connection connection, Registration registration) {
@@ -24,15 +29,47 @@ public final class RegisteredInstance extends ResumingStream {
     request = DiscoveryServiceHoldRequest.newBuilder().setRegistration(registration).build();
   }
 
+  /** Like {@link #drain(Duration)}, with a wait of 5 seconds. */
+  public void drain() {
+    drain(DRAIN_WAIT);
+  }
+
+  /**
+   * Hides the instance from lookups, and then waits for clients to notice. Call this before a graceful shutdown. In an outage, the
+   * instance drains once a node is back. Does nothing after {@link #close}.
+   */
+  public void drain(Duration wait) {
+    if (wait.isNegative()) {
+      throw new IllegalArgumentException("the wait must not be negative, but is " + wait);
+    }
+    shouldDrain = true;
+    wake();
+    try {
+      await(() -> isDrained, ACCEPT_WAIT);
+      await(() -> false, wait);
+    } catch (InterruptedException interrupted) {
+      throw GossipException.afterInterrupt();
+    }
+  }
+
+  @Override
+  boolean isOutdated() {
+    return shouldDrain && !request.getRegistration().getDraining();
+  }
+
   /** Even an unanswered call outlasts its link, or its node could remove the instance before the new registration has arrived. */
   @Override
   void followAt(Link link) throws InterruptedException {
+    if (isOutdated()) {
+      request = request.toBuilder().setRegistration(request.getRegistration().toBuilder().setDraining(true)).build();
+    }
     var call = newCallContext();
     try {
       boolean isDeregistered = follow(link, call, DiscoveryServiceGrpc.getHoldMethod(), request, response -> {
         while (!earlierCalls.isEmpty()) {
           CompletableFuture.delayedExecutor(OVERLAP_SECONDS, SECONDS, Runnable::run).execute(earlierCalls.remove()::close);
         }
+        isDrained = request.getRegistration().getDraining();
         markReady();
       });
       if (isDeregistered) {

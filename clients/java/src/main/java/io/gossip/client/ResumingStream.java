@@ -5,6 +5,8 @@ import static java.lang.System.Logger.Level.WARNING;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import com.google.protobuf.Message;
+import io.gossip.v1.DiscoveryServiceHoldRequest;
 import io.grpc.CallOptions;
 import io.grpc.ClientCall;
 import io.grpc.Context;
@@ -16,18 +18,21 @@ import java.time.Duration;
 import java.util.Optional;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.function.BooleanSupplier;
 import java.util.function.Consumer;
 
 /**
  * A stream that follows the client from node to node, and waits out any outage, until it or the client is closed.
  *
- * <p>Each stream has one thread, which also runs its listener. A slow listener therefore delays only its own stream.
+ * <p>Each stream has its own thread, so a slow listener delays no other stream. Whatever a listener throws is logged.
  */
 public abstract class ResumingStream implements AutoCloseable {
   final Connection connection;
   private final String name;
   private final Context.CancellableContext open = Context.ROOT.withCancellation();
   private final Object lock = new Object();
+  private final Watchdog watchdog = new Watchdog();
+  private volatile Runnable wakeReader = () -> {};
   private boolean isReady;
   private volatile GossipException failure; // until the next response
 
@@ -41,6 +46,11 @@ public abstract class ResumingStream implements AutoCloseable {
 
   /** Runs about once a second while the node sends nothing. */
   void onIdle() {}
+
+  /** Whether the current call must be replaced, although its link is still in use. Call {@link #wake} when that changes. */
+  boolean isOutdated() {
+    return false;
+  }
 
   /**
    * Waits until a node has served the stream for the first time, however long that takes.
@@ -89,6 +99,7 @@ public abstract class ResumingStream implements AutoCloseable {
     if (connection.isClosed()) {
       throw connection.problem();
     }
+    connection.admitStream(open);
     connection.threads.execute(this::run);
     try {
       if (!awaitReady(deadline)) {
@@ -96,11 +107,20 @@ public abstract class ResumingStream implements AutoCloseable {
       }
     } catch (InterruptedException interrupted) {
       close();
-      Thread.currentThread().interrupt();
-      throw new GossipException(Status.CANCELLED, "the thread was interrupted");
+      throw GossipException.afterInterrupt();
     } catch (GossipException rejection) {
       close();
       throw rejection;
+    }
+  }
+
+  /** Waits until a condition holds, the stream is closed, or the time is over. Call {@link #wake} when the condition changes. */
+  final void await(BooleanSupplier condition, Duration limit) throws InterruptedException {
+    Deadline deadline = Times.after(limit);
+    synchronized (lock) {
+      while (!condition.getAsBoolean() && !open.isCancelled() && !deadline.isExpired()) {
+        NANOSECONDS.timedWait(lock, deadline.timeRemaining(NANOSECONDS));
+      }
     }
   }
 
@@ -117,9 +137,10 @@ public abstract class ResumingStream implements AutoCloseable {
       if (!open.isCancelled()) {
         listener.run();
       }
-    } catch (RuntimeException error) {
+    } catch (Throwable error) { // other JVM languages throw checked exceptions from lambdas
       Connection.LOG.log(ERROR, "the listener of the " + name + " has failed", error);
     }
+    Thread.interrupted(); // a listener that has restored this flag must not end the stream either
   }
 
   /** Returns a context for a call, which ends with this stream at the latest. */
@@ -130,9 +151,9 @@ public abstract class ResumingStream implements AutoCloseable {
   /**
    * Makes a call, and passes on its responses. Throws its error, and leaves it to the caller to cancel the context.
    *
-   * @return true if the node has completed the call, and false if the client has left the link
+   * @return true if the node has completed the call, and false if the client has left the link or the call is outdated
    */
-  final <Q, R> boolean follow(Link link, Context context, MethodDescriptor<Q, R> method, Q request, Consumer<R> onResponse)
+  final <Q, R extends Message> boolean follow(Link link, Context context, MethodDescriptor<Q, R> method, Q request, Consumer<R> onResponse)
       throws InterruptedException {
     BlockingQueue<Runnable> events = new LinkedBlockingQueue<>(); // bounded, because responses are requested one by one
     Runnable completed = () -> {};
@@ -144,6 +165,7 @@ public abstract class ResumingStream implements AutoCloseable {
       public void onMessage(R response) {
         events.add(() -> {
           failure = null;
+          watchdog.onResponse(response);
           onResponse.accept(response);
           call.request(1);
         });
@@ -160,10 +182,12 @@ public abstract class ResumingStream implements AutoCloseable {
     call.halfClose();
     call.request(1);
 
+    watchdog.onOpen();
+    wakeReader = () -> events.add(() -> {});
     Context.CancellationListener wakeUp = ended -> events.add(() -> {});
     link.inUse.addListener(wakeUp, Runnable::run);
     try {
-      while (!link.inUse.isCancelled()) {
+      while (!link.inUse.isCancelled() && !isOutdated()) {
         Runnable event = events.poll(1, SECONDS);
         if (event == completed) {
           return true;
@@ -172,10 +196,14 @@ public abstract class ResumingStream implements AutoCloseable {
         } else {
           event.run();
         }
+        if (!(request instanceof DiscoveryServiceHoldRequest)) { // ending that call at a slow node would remove the instance
+          watchdog.checkStream(link, method, event == null);
+        }
       }
       return false;
     } finally {
       link.inUse.removeListener(wakeUp);
+      wakeReader = () -> {};
     }
   }
 
@@ -210,7 +238,8 @@ public abstract class ResumingStream implements AutoCloseable {
     }
   }
 
-  private void wake() {
+  final void wake() {
+    wakeReader.run();
     synchronized (lock) {
       lock.notifyAll();
     }

@@ -36,7 +36,7 @@ public final class ServiceWatch extends ResumingStream {
   }
 
   private final DiscoveryServiceWatchRequest request;
-  private final Consumer<List<Instance>> onChange;
+  private final StateListener listener;
   private final List<Instance> parts = new ArrayList<>();
   private final Map<Key, Instance> listed = new HashMap<>();
   private final Map<Key, Instance> missing = new HashMap<>();
@@ -49,7 +49,7 @@ public final class ServiceWatch extends ResumingStream {
   ServiceWatch(Connection connection, DiscoveryServiceWatchRequest request, Consumer<List<Instance>> onChange) {
     super(connection, "watch of " + request.getService());
     this.request = request.toBuilder().setReportSync(true).setAllowDeltas(true).build();
-    this.onChange = onChange;
+    listener = new StateListener(this, () -> onChange.accept(instances));
   }
 
   /** Returns the latest list, nearest first, and equally near instances in random order. It is empty until the watch is ready. */
@@ -126,8 +126,8 @@ public final class ServiceWatch extends ResumingStream {
       Collections.shuffle(sorted);
       sorted.sort(Comparator.comparing(instance -> zoneRanks.getOrDefault(instance.getZone(), Integer.MAX_VALUE)));
       instances = List.copyOf(sorted);
+      listener.onChange();
       markReady();
-      notifyListener(() -> onChange.accept(instances));
     }
   }
 }

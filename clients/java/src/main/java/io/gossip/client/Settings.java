@@ -13,6 +13,7 @@ import java.nio.file.Path;
 import java.util.List;
 import java.util.Objects;
 import java.util.regex.Pattern;
+import java.util.stream.Stream;
 
 /** How to reach the nodes. The files are read for each new connection, so renewed credentials need no restart. */
 record Settings(
@@ -54,6 +55,17 @@ record Settings(
     } catch (IOException error) {
       throw new UncheckedIOException("cannot read a TLS file: " + error.getMessage(), error);
     }
+  }
+
+  /** Returns the contents of the files in use, with an empty string for one that cannot be read. */
+  List<String> readFiles() {
+    return Stream.of(ca, certificate, key, token.isEmpty() ? tokenFile : null).filter(Objects::nonNull).map(file -> {
+      try {
+        return new String(Files.readAllBytes(file), UTF_8);
+      } catch (IOException missing) {
+        return "";
+      }
+    }).toList();
   }
 
   /** Returns an empty string without a token. */

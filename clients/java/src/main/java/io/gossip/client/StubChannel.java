@@ -20,8 +20,10 @@ final class StubChannel extends Channel {
   private final Connection connection;
   private final Calls calls;
   private final Supplier<Deadline> defaultDeadline;
+  private final Receipt receipt;
 
-  StubChannel(Connection connection, Calls calls, Supplier<Deadline> defaultDeadline) {
+  StubChannel(Connection connection, Calls calls, Supplier<Deadline> defaultDeadline, Receipt receipt) {
+    this.receipt = receipt;
     this.connection = connection;
     this.calls = calls;
     this.defaultDeadline = defaultDeadline;
@@ -35,21 +37,16 @@ final class StubChannel extends Channel {
   @Override
   public <Q, R> ClientCall<Q, R> newCall(MethodDescriptor<Q, R> method, CallOptions options) {
     Deadline deadline = Objects.requireNonNullElseGet(options.getDeadline(), defaultDeadline);
-    if (method.getType() == MethodDescriptor.MethodType.UNARY && !connection.isClosed()) {
-      return new UnaryCall<>(method, options.withDeadline(deadline));
-    }
-    try {
-      return connection.awaitLink(deadline).channel.newCall(method, options);
-    } catch (InterruptedException interrupted) {
-      Thread.currentThread().interrupt();
-      throw new GossipException(Status.CANCELLED, "the thread was interrupted");
-    }
+    return method.getType() == MethodDescriptor.MethodType.UNARY
+        ? new UnaryCall<>(method, options.withDeadline(deadline))
+        : new DelayedCall<>(connection, method, options, deadline, calls.findWrites(receipt));
   }
 
-  /** Runs the blocking retries in a thread, so that it suits blocking, future and asynchronous stubs. */
+  @SuppressWarnings("FutureReturnValueIgnored") // the listener gets the outcome
   private final class UnaryCall<Q, R> extends ClientCall<Q, R> {
     private final MethodDescriptor<Q, R> method;
     private final CallOptions options;
+    private final OwnWrites writes = calls.findWrites(receipt);
     private final Context.CancellableContext context = Context.current().withCancellation();
     private final CompletableFuture<R> result = new CompletableFuture<>();
     private final AtomicReference<Metadata> responseHeaders = new AtomicReference<>();
@@ -63,10 +60,10 @@ final class StubChannel extends Channel {
     }
 
     @Override
-    @SuppressWarnings("FutureReturnValueIgnored") // the listener gets the outcome
     public void start(Listener<R> listener, Metadata headers) {
       this.headers = headers;
-      Executor executor = Objects.requireNonNullElse(options.getExecutor(), Runnable::run);
+      // In the root context, or the listener's own calls would be cancelled with this one.
+      Executor executor = Context.ROOT.fixedContextExecutor(connection.chooseExecutor(options));
       result.whenCompleteAsync((response, error) -> {
         context.close();
         if (error == null) {
@@ -90,18 +87,9 @@ final class StubChannel extends Channel {
 
     @Override
     public void halfClose() {
-      connection.threads.execute(() -> {
-        Context previous = context.attach();
-        RuntimeException failure = null;
-        R response = null;
-        try {
-          var attach = MetadataUtils.newAttachHeadersInterceptor(headers);
-          response = calls.call(method, request, options, attach, MetadataUtils.newCaptureMetadataInterceptor(responseHeaders, trailers));
-        } catch (RuntimeException error) {
-          failure = error;
-        } finally {
-          context.detach(previous); // or the listener's own calls would be cancelled with this one
-        }
+      var attach = MetadataUtils.newAttachHeadersInterceptor(headers);
+      var capture = MetadataUtils.newCaptureMetadataInterceptor(responseHeaders, trailers);
+      calls.start(method, request, options, context, writes, attach, capture).whenComplete((response, failure) -> {
         if (failure == null) {
           result.complete(response);
         } else {

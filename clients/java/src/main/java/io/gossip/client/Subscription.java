@@ -31,7 +31,7 @@ public final class Subscription extends ResumingStream {
 
   Subscription(Connection connection, List<String> topics, Consumer<Event> onEvent, Runnable onGap) {
     super(connection, "subscription to " + topics);
-    request = EventServiceSubscribeRequest.newBuilder().addAllTopics(topics).setReportPosition(true).setAllowBatches(true);
+    request = EventServiceSubscribeRequest.newBuilder().addAllTopics(topics).setReportPosition(true).setReportSync(true).setAllowBatches(true);
     this.onEvent = onEvent;
     this.onGap = onGap;
   }
@@ -42,7 +42,7 @@ public final class Subscription extends ResumingStream {
       follow(link, call, EventServiceGrpc.getSubscribeMethod(), request.clearBefore().addAllBefore(position.values()).build(),
           response -> (response.getBatchCount() > 0 ? response.getBatchList() : List.of(response)).forEach(this::apply));
     } catch (GossipException error) {
-      // A token is void once the caller's rights have changed.
+      // Up to 0.9.0, a token is void once the caller's rights have changed.
       if (error.reason().equals("INVALID_ARGUMENT") && !request.getResumeToken().isEmpty()) {
         request.clearResumeToken().setStart(SubscriptionStart.SUBSCRIPTION_START_RETAINED);
         notifyListener(onGap);
@@ -80,7 +80,7 @@ public final class Subscription extends ResumingStream {
   }
 
   private void advance(Dot dot) {
-    position.merge(dot.getOrigin(), dot, OwnWrites::later);
+    position.merge(dot.getOrigin(), dot, WriteLog::later);
     if (position.size() > MAX_ORIGINS) {
       position.remove(Collections.min(position.keySet(), Comparator.comparing(Origin::getGeneration)));
     }

@@ -7,6 +7,8 @@ import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import com.google.protobuf.Any;
+import com.google.protobuf.Struct;
+import com.google.protobuf.util.JsonFormat;
 import com.google.rpc.ErrorInfo;
 import io.gossip.v1.*;
 import io.grpc.*;
@@ -19,16 +21,20 @@ import java.io.IOException;
 import java.io.UncheckedIOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
+import java.nio.file.Files;
 import java.nio.file.Path;
 import java.time.Duration;
+import java.util.ArrayList;
 import java.util.List;
 import java.util.Map;
+import java.util.TreeMap;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.function.Function;
+import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
 import org.junit.jupiter.api.Test;
@@ -184,6 +190,86 @@ class GossipClientTest {
     assertTrue(mirror.get().isStale());
     List.of(event("RESET", ""), sync("CURRENT", false), event("PUT", "d"), sync("SYNC", true)).forEach(event -> next.responses().onNext(event.build()));
     assertEquals("[d]", seen.take());
+  }
+
+  @Test
+  void aMirrorShowsWhatThoseOfTheOtherLanguagesShowAndAWatchNamesEachDifference() throws IOException {
+    var cases = Struct.newBuilder();
+    JsonFormat.parser().merge(Files.readString(Path.of("../../go/gossip/testdata/mirror.json")), cases);
+    for (var named : cases.getFieldsMap().entrySet()) {
+      var replica = new Replica();
+      var watched = new TreeMap<String, Entry>();
+      for (var step : named.getValue().getListValue().getValuesList()) {
+        var event = KeyValueServiceWatchResponse.newBuilder();
+        JsonFormat.parser().merge(JsonFormat.printer().print(step.getStructValue().getFieldsOrThrow("event")), event);
+        var changes = new ArrayList<KeyChange>();
+        replica.apply(event.build(), changes);
+        changes.forEach(change -> watched.compute(change.key(), (key, old) -> change.entry().orElse(null)));
+        var shown = new StringBuilder(replica.problem().isEmpty() ? "current" : "stale");
+        watched.forEach((key, entry) -> shown.append(" " + key + "=" + entry.getValue().getText()));
+        assertEquals(step.getStructValue().getFieldsOrThrow("shows").getStringValue(), shown.toString(), named.getKey());
+        assertEquals(watched, replica.read(Map::copyOf).orElse(Map.of()));
+      }
+    }
+  }
+
+  @Test
+  void aMirrorGoesOnWhileItsListenerBlocksAndAfterItThrows() throws Exception {
+    var released = new CompletableFuture<Void>();
+    var seen = new LinkedBlockingQueue<Integer>();
+    var mirror = begin(client -> client.mirror("", changed -> {
+      released.join();
+      seen.add(changed.snapshot().size());
+      throw new AssertionError("of the application");
+    }));
+    Call watch = calls.take();
+    List.of(sync("CURRENT", true), event("PUT", "a"), event("PUT", "b")).forEach(event -> watch.responses().onNext(event.build()));
+    watch.breakOff();
+    calls.take();
+    assertTrue(mirror.get().isStale());
+    released.complete(null);
+    assertEquals(List.of(2, 2), List.of(seen.take(), seen.take()));
+  }
+
+  @Test
+  void asynchronousStubsNeitherBlockNorTakeThreadsInAnOutage() throws Exception {
+    int port = node.getPort();
+    client.close();
+    node.shutdownNow().awaitTermination();
+    client = GossipClient.builder().addresses("127.0.0.1:" + port).timeout(Duration.ofHours(1)).build();
+    int threads = Thread.activeCount();
+    var stub = KeyValueServiceGrpc.newFutureStub(client.channel());
+    var puts = Stream.generate(() -> stub.put(KeyValueServicePutRequest.getDefaultInstance())).limit(500).toList();
+    var events = KeyValueServiceGrpc.newBlockingStub(client.channel()).watch(KeyValueServiceWatchRequest.getDefaultInstance());
+    assertTrue(Thread.activeCount() < threads + 50);
+
+    client.close();
+    puts.forEach(put -> assertFalse(failureOf(put).mayHaveTakenEffect()));
+    assertEquals(Status.Code.CANCELLED, assertThrows(StatusRuntimeException.class, events::hasNext).getStatus().getCode());
+  }
+
+  @Test
+  void anInterruptedWriteMayHaveTakenEffect() throws Exception {
+    var caller = new CompletableFuture<Thread>();
+    var delete = begin(client -> caller.complete(Thread.currentThread()) && client.delete("key"));
+    calls.take();
+    caller.get().interrupt();
+    assertTrue(failureOf(delete).mayHaveTakenEffect());
+  }
+
+  @Test
+  void optionsReachTheNode() throws Exception {
+    var create = begin(client -> client.create("key", "text", Duration.ofSeconds(7)));
+    Call apply = calls.take();
+    apply.respond(KeyValueServiceApplyResponse.getDefaultInstance());
+    assertTrue(create.get());
+    assertEquals(7, ((KeyValueServiceApplyRequest) apply.request()).getPuts(0).getTtl().getSeconds());
+
+    var sum = begin(client -> client.add("key", 1, "order-1"));
+    Call add = calls.take();
+    add.respond(CounterServiceAddResponse.getDefaultInstance());
+    assertEquals(0, sum.get());
+    assertEquals("order-1", ((CounterServiceAddRequest) add.request()).getRequestId());
   }
 
   private static KeyValueServiceWatchResponse.Builder event(String kind, String key) {
