@@ -111,7 +111,6 @@ def health(settings: SharedOptions) -> None:
       gossip-grpc health --address 127.0.0.1:7946
     """
     import grpc  # noqa: PLC0415 - see the docstring of base.py
-    from grpc_health.v1 import health_pb2, health_pb2_grpc  # noqa: PLC0415 - as above
 
     from gossip_grpc.client.transport.connections import (  # noqa: PLC0415 - as above
         DEFAULT_ADDRESS,
@@ -120,6 +119,7 @@ def health(settings: SharedOptions) -> None:
         check_addresses,
     )
     from gossip_grpc.client.transport.failures import error_of  # noqa: PLC0415 - as above
+    from gossip_grpc.runtime.standard_services import health_pb2, health_pb2_grpc  # noqa: PLC0415 - as above
     from gossip_grpc.security import tls  # noqa: PLC0415 - as above
 
     # Use only the first address, because a probe is about one node.

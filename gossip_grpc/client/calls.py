@@ -13,7 +13,6 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import grpc
 from google.protobuf.message import Message
-from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.logs import client_log
@@ -32,6 +31,7 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.platforms.waits import wait_for_item
 from gossip_grpc.runtime.green_threads import create_queue
 from gossip_grpc.runtime.process import current_process
+from gossip_grpc.runtime.standard_services import health_pb2
 
 DEFAULT_RECONNECT = math.inf
 """Seconds for which an interrupted stream tries to reconnect."""

@@ -20,7 +20,6 @@ from urllib.parse import quote, urlsplit
 
 import grpc.aio
 from google.protobuf.duration_pb2 import Duration
-from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from gossip_grpc.common.instance_lists import UNCHECKED
 from gossip_grpc.config import addresses
@@ -29,6 +28,7 @@ from gossip_grpc.discovery.instances import MAX_CAUSE_LENGTH
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.runtime.commands import CommandRun, command_environment
+from gossip_grpc.runtime.standard_services import health_pb2, health_pb2_grpc
 from gossip_grpc.security import tls
 
 MAX_THRESHOLD = 100

@@ -14,7 +14,6 @@ from typing import Any
 from weakref import ref
 
 import grpc
-from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.operations.cluster import get_status
@@ -32,6 +31,7 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRequest, ClusterServiceWatchNodeResponse
 from gossip_grpc.gen.gossip.v1.cluster_pb2_grpc import ClusterServiceStub
 from gossip_grpc.runtime.fork_safety import can_wait_in_grpc
+from gossip_grpc.runtime.standard_services import health_pb2
 
 HEALTH_REQUEST = health_pb2.HealthCheckRequest()
 

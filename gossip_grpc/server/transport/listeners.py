@@ -14,8 +14,6 @@ from pathlib import Path
 from typing import Any
 
 from google.protobuf.descriptor import ServiceDescriptor
-from grpc_health.v1 import health_pb2
-from grpc_reflection.v1alpha import reflection_pb2
 
 from gossip_grpc.config import Config, addresses
 from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, PeerTimeouts
@@ -38,6 +36,7 @@ from gossip_grpc.peers.channels import FIXED_WINDOW, MAX_RECEIVE_BYTES
 from gossip_grpc.peers.protocol import FETCH_TIMEOUT
 from gossip_grpc.platforms.unix_sockets import open_unix_socket
 from gossip_grpc.runtime.fork_safety import use_grpc
+from gossip_grpc.runtime.standard_services import health_pb2, reflection_pb2
 from gossip_grpc.security import ReloadingCredentials
 from gossip_grpc.server.access.certificates import Certificates
 from gossip_grpc.server.access.rights import AccessGuard

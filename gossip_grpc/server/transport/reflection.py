@@ -8,7 +8,8 @@ from typing import Any
 
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
-from grpc_reflection.v1alpha import reflection, reflection_pb2
+
+from gossip_grpc.runtime.standard_services import reflection, reflection_pb2
 
 
 class ReflectionServicer:

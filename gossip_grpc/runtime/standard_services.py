@@ -1,0 +1,35 @@
+"""The modules of gRPC's health and reflection services, which the rest of the package imports from here.
+
+Many releases of their packages declare an older protobuf than their generated code demands. If an application pins
+protobuf, pip therefore installs a combination that fails protobuf's version check. Excluding those versions would lock
+out the applications that pin a matching set. The two schemas use nothing that any supported runtime lacks.
+"""
+
+from __future__ import annotations
+
+import os
+from importlib import import_module
+
+from google.protobuf.runtime_version import VersionError
+
+__all__ = ["health_pb2", "health_pb2_grpc", "reflection", "reflection_pb2"]
+
+_SKIP_CHECK = "TEMPORARILY_DISABLE_PROTOBUF_VERSION_CHECK"
+
+
+def _import_schema(name: str) -> None:
+    try:
+        import_module(name)
+    except VersionError:
+        os.environ[_SKIP_CHECK] = "true"
+        try:
+            import_module(name)
+        finally:
+            del os.environ[_SKIP_CHECK]
+
+
+_import_schema("grpc_health.v1.health_pb2")
+_import_schema("grpc_reflection.v1alpha.reflection_pb2")
+
+from grpc_health.v1 import health_pb2, health_pb2_grpc  # noqa: E402  they need the schemas
+from grpc_reflection.v1alpha import reflection, reflection_pb2  # noqa: E402  as above
