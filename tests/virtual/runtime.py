@@ -12,7 +12,7 @@ import threading
 import time
 from collections import deque
 from functools import partial
-from types import GenericAlias
+from types import GenericAlias, ModuleType
 
 from tests.virtual.randomness import hash_by_first_use
 from tests.virtual.scheduler import NativeLock, scheduler
@@ -163,5 +163,6 @@ def install():
     for module, names in references.items():
         assert names.keys() <= vars(sys.modules[module]).keys(), f"{module} has changed in this version of Python"
         vars(sys.modules[module]).update(names)
-    sys.modules["uvloop"] = None  # its clock is native
+    sys.modules["uvloop"] = uvloop = ModuleType("uvloop")  # the real one has a native clock
+    uvloop.run = asyncio.run
     sys.addaudithook(_reject_processes)

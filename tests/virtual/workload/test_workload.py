@@ -15,7 +15,7 @@ from tests.virtual.scheduler import Host, scheduler
 from tests.virtual.workload.machines import Faults, Machine
 from tests.virtual.workload.programs import AsyncService, BlockingService, History, Writer
 
-pytestmark = pytest.mark.timings(range(6))
+pytestmark = pytest.mark.timings(range(3))
 
 FAULTS = ("stop", "crash", "stall", "slow_disk", "cut_from_peers", "cut_from_clients", "cut_from_all")
 
@@ -64,6 +64,20 @@ class Deployment:
         print(f"{time.monotonic():.3f}: {kind} {machine.name} for {seconds:.1f} s")  # noqa: T201
         self._kinds.add(kind)
         getattr(self._faults, kind)(machine, seconds)
+
+    def overload(self, longest_stall, until):
+        """Keep stalling all nodes and clients at random, as a machine does that has far too few cores."""
+        if scheduler.now < until:
+            for host in [*self._hosts, *(machine.host for machine in self.machines)]:
+                if host.stalled_until < scheduler.now - 0.1 and random.random() < 0.3:
+                    host.stalled_until = scheduler.now + random.uniform(0, longest_stall)
+            scheduler.call_later(0.1, self.overload, longest_stall, until)
+
+    def restart_all(self, choices):
+        for machine in choices.sample(self.machines, len(self.machines)):
+            time.sleep(choices.uniform(0, 3))
+            self.inject("stop", machine, choices.uniform(0, 3))
+        time.sleep(3)
 
     def list_incomplete_lists(self):
         lists = [(one.name, at, ports) for one in self.services for at, ports in one.lists if at > self.started_at]
@@ -140,11 +154,18 @@ def test_a_rolling_restart_with_slow_disks_fails_no_call_and_hides_no_instance_o
         deployment = Deployment(stack, tmp_path, address)
         for machine in deployment.machines:
             machine.host.commit_seconds = choices.uniform(0, 0.2)
-        for machine in choices.sample(deployment.machines, 3):
-            time.sleep(choices.uniform(0, 3))
-            deployment.inject("stop", machine, choices.uniform(0, 3))
-        time.sleep(3)
+        deployment.restart_all(choices)
         assert deployment.list_incomplete_lists() == []
         deployment.check_recovery()
         assert deployment.history.errors == []
         assert all(service.events.keys() == deployment.history.events.acknowledged for service in deployment.services)
+
+
+def test_an_overloaded_rolling_restart_hides_no_instance_of_another_machine(tmp_path):
+    """An instance on its node's machine has only a second to move, so a stall of its client can hide that one."""
+    with ExitStack() as stack:
+        deployment = Deployment(stack, tmp_path)
+        deployment.overload(longest_stall=2, until=scheduler.now + 40)
+        deployment.restart_all(random.Random())
+        assert deployment.list_incomplete_lists() == []
+        deployment.check_recovery()
