@@ -27,8 +27,8 @@ sections = {
     "client.channel": compare.describe_differences(changes),
     "client.channel against a plain channel": compare.describe_differences(deviations),
 }
-if not arguments.new and (uncovered := compare.list_uncovered_methods(results)):
-    sections["RPCs without a successful call"] = "\n".join([*uncovered, compare.HOW_TO_COVER])
+if not arguments.new and (uncovered := compare.list_uncovered(results)):
+    sections["Unused RPCs and fields"] = "\n".join([*uncovered, compare.HOW_TO_COVER])
 report = "".join(f"{heading}:\n{lines}\n\n" for heading, lines in sections.items() if lines)
 sys.stdout.write(report or "No differences.\n")
 sys.exit(bool(report))

@@ -14,9 +14,11 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 from tests.compatibility.differential.accepted import ACCEPTED
-from tests.compatibility.differential.node_calls import METHODS, is_between_nodes
+from tests.compatibility.differential.callers import USED_FIELDS
+from tests.compatibility.differential.fields import METHODS, is_between_nodes, list_possible_fields
+from tests.compatibility.differential.observations import SECONDS
 from tests.support.ports import free_ports
-from tests.support.releases import unpack
+from tests.support.releases import ROOT, unpack
 
 FOLDER = Path(__file__).parent
 
@@ -28,10 +30,12 @@ LINGER = 62
 MAX_WORK_FACTOR, WORK_MARGIN = 3, 0.002
 """A call may take this many times the CPU time, plus these seconds. That finds a scan even on a loaded machine."""
 
+TIME_MARGIN = 45
+"""Seconds by which two times may differ, because the runs are not in step. The TTLs of the calls are far longer."""
+
 HOW_TO_COVER = (
-    'To cover an RPC, add `call("Service.Method", field=value)` with a request that succeeds to the fitting function '
-    "of differential/node_calls.py. A release without that RPC leaves the call out, so write only to keys that "
-    "no other call reads. `python -m tests.compatibility.differential --quick` runs the comparison."
+    'Add `node.call("Service.Method", "label", field=value)` with a valid request to `use_new_fields` in '
+    "differential/option_calls.py. `python -m tests.compatibility.differential --quick` runs the comparison."
 )
 
 Results = dict[str, Any]
@@ -60,7 +64,11 @@ def run_script(tree: Path, script: str, *arguments: object) -> Results:
     """Run a script of this folder on the package in `tree`."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("GOSSIP_", "COV"))}
     command = [sys.executable, str(FOLDER / script), *map(str, arguments)]
-    options: dict[str, Any] = {"cwd": tree, "env": environment | {"PYTHONPATH": str(tree)}, "timeout": SCRIPT_TIMEOUT}
+    options: dict[str, Any] = {
+        "cwd": tree,
+        "env": environment | {"PYTHONPATH": f"{tree}{os.pathsep}{ROOT}"},
+        "timeout": SCRIPT_TIMEOUT,
+    }
     result = subprocess.run(command, capture_output=True, text=True, check=False, **options)
     assert result.returncode == 0, f"{script} has failed on {tree}:\n{result.stderr[-3000:]}"
     return json.loads(result.stdout)
@@ -73,6 +81,9 @@ def find_differences(expected: Any, found: Any, where: str = "") -> Iterator[Dif
             if name == "CPU seconds":
                 if found[name] > MAX_WORK_FACTOR * value + WORK_MARGIN:
                     yield Difference(f"{where}/{name}", round(value, 4), round(found[name], 4))
+            elif name == SECONDS and name in found:
+                if abs(found[name] - value) > TIME_MARGIN:
+                    yield Difference(where, f"{value:.0f} s", f"{found[name]:.0f} s")
             elif name in found or not re.search(r": Peer\w+\.", name):  # the peer protocol may lose a method
                 yield from find_differences(value, found.get(name, "missing"), f"{where}/{name}" if where else name)
     elif isinstance(expected, list) and isinstance(found, list) and len(expected) == len(found):
@@ -82,10 +93,13 @@ def find_differences(expected: Any, found: Any, where: str = "") -> Iterator[Dif
         yield Difference(where, expected, found)
 
 
-def list_uncovered_methods(results: Results) -> list[str]:
-    """Return the RPCs that have not succeeded in a run of node_calls.py. Those between nodes are called anyway."""
+def list_uncovered(results: Results) -> list[str]:
+    """Return the clients' RPCs, fields and enum values that a run has not used, and its watches that got no end."""
     succeeded = {name.partition(": ")[2].partition(" ")[0] for name, seen in results.items() if "responses" in seen}
-    return [name for name in METHODS if name not in succeeded and not is_between_nodes(name)]
+    names = {name for name in METHODS if not is_between_nodes(name)}
+    fields = {field for name in names for field in list_possible_fields(METHODS[name].input_type)}
+    stuck_watches = {name for name, seen in results.items() if "has ended" in seen and not seen["has ended"]}
+    return sorted((names - succeeded) | (fields - results[USED_FIELDS].keys()) | stuck_watches)
 
 
 def compare_nodes(old: Path, new: Path, linger: float = LINGER) -> tuple[list[Difference], Results]:

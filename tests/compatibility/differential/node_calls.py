@@ -4,239 +4,28 @@
 
 The output is a JSON object with one observation for each call. The last one is the status of a lone daemon, SECONDS
 after a job has left it. The daemons listen on the six addresses. The script also runs on past releases, so it uses only
-their public API, imports nothing from the tests, and leaves out the calls that a release does not have.
+their public API, and leaves out the calls that a release does not have.
 """
 
 from __future__ import annotations
 
-import base64
-import dataclasses
-import importlib
 import json
 import logging
-import os
-import pkgutil
 import re
-import statistics
-import subprocess
 import sys
-import tempfile
 import time
-import urllib.error
-import urllib.request
-from collections.abc import Sequence
-from contextlib import ExitStack, suppress
-from itertools import islice
+from contextlib import ExitStack
 
 import grpc
-from click.testing import CliRunner
-from google.protobuf import json_format, message_factory
-from google.rpc import error_details_pb2
-from grpc_status import rpc_status
+from google.protobuf import message_factory
 
-from gossip_grpc import BlockingNode, Client, Config, GossipError
-from gossip_grpc.cli.root import root
-from gossip_grpc.gen.gossip import v1
+from tests.compatibility.differential.callers import WINDOW, Caller, Daemon, embed, encode, text, wait_until
+from tests.compatibility.differential.fields import METHODS, is_between_nodes
+from tests.compatibility.differential.observations import describe, describe_status
+from tests.compatibility.differential.option_calls import list_displaced, use_new_fields, use_options, wait_for_copies
+from tests.compatibility.differential.watches import watch_everything
 
-TIMEOUT = 120.0
-
-LOADED_KEYS, WORK_SAMPLES = 20_000, 15
-
-VARYING = re.compile(
-    r"(.*_)?(clock|generation|sequence|incarnation|version|address|token|hash|fingerprint|id|bytes|number|at|dot)|.*seconds"
-    r"|phi|detail|since|uptime|remaining|retry_after|reset_after"
-)
-"""The names of the fields that differ between two runs. Only their presence is compared."""
-
-STABLE = {"node_id", "request_id", "node_ids"}
-
-STATUS_FIELDS = {"node_id", "cluster", "ready", "members", "members_alive", "problems", "only_at_node", "only_at_site"}
-"""The other fields of a status are measurements, of which only the names are compared."""
-
-OVERLOAD_PROBLEMS = "This node is slow", "This node is saturated"
-"""These depend on the other tests that share the machine."""
-
-WINDOW = f"{7 * 86400}s"
-
-
-def list_methods():
-    """Return the descriptor of each RPC by a name such as `KeyValueService.Put`."""
-    names = [module.name for module in pkgutil.iter_modules(v1.__path__) if module.name.endswith("_pb2")]
-    files = [importlib.import_module(f"{v1.__name__}.{name}").DESCRIPTOR for name in names]
-    services = [service for file in files for service in file.services_by_name.values()]
-    return {f"{service.name}.{method.name}": method for service in services for method in service.methods}
-
-
-METHODS = list_methods()
-
-
-def is_between_nodes(name):
-    return name.startswith("Peer")
-
-
-def describe(value, name=""):
-    """Turn a message, a result or JSON into plain data. An absent field is None, so that it is no added field later."""
-    is_sentence = name in ("cause", "problem") and isinstance(value, str)
-    if is_sentence or (name not in STABLE and VARYING.fullmatch(name)):
-        return "present" if value is not None else None
-    if hasattr(value, "DESCRIPTOR"):
-        if value.DESCRIPTOR.name in ("Timestamp", "Duration"):
-            return "present"
-        return {
-            field.name: describe(getattr(value, field.name), field.name)
-            if not field.has_presence or value.HasField(field.name)
-            else None
-            for field in value.DESCRIPTOR.fields
-        }
-    if dataclasses.is_dataclass(value):
-        value = {field.name: getattr(value, field.name) for field in dataclasses.fields(value)}
-    if hasattr(value, "items"):
-        return {key: describe(item, key) for key, item in value.items()}
-    if isinstance(value, str | int | float | None):
-        return value
-    if isinstance(value, bytes):
-        return value.hex()
-    if isinstance(value, set | frozenset):
-        return sorted(value)
-    return [describe(item) for item in value] if isinstance(value, Sequence) else type(value).__name__
-
-
-def describe_status(status):
-    found = {name: value if name in STATUS_FIELDS else "present" for name, value in describe(status).items()}
-    problems = [one for one in found["problems"] if not one.startswith(OVERLOAD_PROBLEMS)]
-    return found | {"problems": [re.sub(r"\d[\d,.:-]*", "N", problem) for problem in problems]}
-
-
-def describe_error(error):
-    """Messages may be reworded, so only their code and reason count."""
-    if not isinstance(error, grpc.RpcError):
-        reason = getattr(error, "reason", None)
-        return {"classes": {one.__name__: True for one in type(error).__mro__}, "reason": reason and str(reason)}
-    info = error_details_pb2.ErrorInfo()
-    for detail in getattr(rpc_status.from_call(error), "details", ()):
-        detail.Unpack(info)
-    return {"code": error.code().name, "reason": info.reason}
-
-
-def wait_until(condition):
-    deadline = time.monotonic() + TIMEOUT
-    while not (found := condition()):
-        assert time.monotonic() < deadline, "the condition has not become true"
-        time.sleep(0.05)
-    return found
-
-
-def text(value):
-    return {"text": value}
-
-
-class Daemon:
-    """A node in its own process, with a disk and an HTTP port."""
-
-    def __init__(self, stack, name, addresses):
-        self.peer_address, self.client_address, self.http_address = addresses
-        folder = stack.enter_context(tempfile.TemporaryDirectory())
-        flags = [
-            f"--{port}-listen={address}" for port, address in zip(("peer", "client", "http"), addresses, strict=True)
-        ]
-        environment = os.environ | (
-            {"GOSSIP_HISTORY_PREFIXES": "fruit/"} if hasattr(Config, "history_prefixes") else {}
-        )
-        command = [sys.executable, "-m", "gossip_grpc", "node", f"--node-id={name}", f"--data-dir={folder}", *flags]
-        self.process = stack.enter_context(subprocess.Popen(command, env=environment, stdout=sys.stderr))
-        stack.callback(self.process.kill)
-
-    def is_ready(self):
-        assert self.process.poll() is None, "a daemon has exited"
-        with suppress(GossipError), Client(self.client_address, timeout=1) as client:
-            return client.status().ready
-        return False
-
-    def read_cpu_time(self):
-        return time.clock_gettime(~self.process.pid << 3 | 2)  # Linux's clock of another process
-
-
-def embed(stack, name, seed, **settings):
-    ports = {"peer_listen": "127.0.0.1:0", "client_listen": "127.0.0.1:0"}
-    node = stack.enter_context(BlockingNode(Config(node_id=name, join=(seed.peer_address,), **ports, **settings)))
-    node.wait_ready()
-    return node
-
-
-class Caller:
-    """Calls one node, and records the results under the name of a deployment."""
-
-    def __init__(self, stack, seen, deployment, node):
-        self.seen, self.deployment, self.node = seen, deployment, node
-        self.channel = stack.enter_context(grpc.insecure_channel(node.client_address))
-        self.client = stack.enter_context(Client(node.client_address, timeout=TIMEOUT))
-
-    def record(self, name, observation):
-        key = f"{self.deployment}: {name}"
-        assert key not in self.seen, f"{key} needs another label"
-        self.seen[key] = observation
-
-    def start(self, name, channel=None, /, **fields):
-        """Start an RPC with a request in the JSON mapping. Return None if this release cannot express that call."""
-        if (method := METHODS.get(name)) is None:
-            return None
-        request, response = map(message_factory.GetMessageClass, (method.input_type, method.output_type))
-        try:
-            message = json_format.ParseDict(fields, request())
-        except json_format.ParseError:
-            return None
-        kind = "_".join("stream" if one else "unary" for one in (method.client_streaming, method.server_streaming))
-        path = f"/{method.containing_service.full_name}/{method.name}"
-        send = getattr(channel or self.channel, kind)(path, request.SerializeToString, response.FromString)
-        send = send if method.server_streaming else send.future
-        return send(iter([message]) if method.client_streaming else message, timeout=TIMEOUT)
-
-    def finish(self, name, label, call, count=None, view=describe):
-        """Record a call's response, the next `count` of its stream, or its error. Return the last response."""
-        if call is None:
-            return None
-        try:
-            responses = list(islice(call, count)) if METHODS[name].server_streaming else [call.result()]
-        except grpc.RpcError as error:
-            return self.record(f"{name} {label}".strip(), {"error": describe_error(error)})
-        self.record(f"{name} {label}".strip(), {"responses": list(map(view, responses))})
-        return responses[-1] if responses else None
-
-    def call(self, name, label="", count=None, view=describe, /, **fields):
-        response = self.finish(name, label, call := self.start(name, **fields), count, view)
-        if call is not None:
-            call.cancel()
-        return response
-
-    def use_client(self, label, operation):
-        try:
-            self.record(f"client {label}", {"result": describe(operation(self.client))})
-        except (GossipError, TypeError, ValueError) as error:
-            self.record(f"client {label}", {"error": describe_error(error)})
-
-    def run(self, command):
-        result = CliRunner().invoke(root, command.split(), env={"GOSSIP_ADDRESS": self.node.client_address})
-        output = describe(json.loads(result.stdout)) if result.stdout and command.endswith("json") else result.stdout
-        self.record(f"gossip-grpc {command}", {"exit code": result.exit_code, "output": output})
-
-    def fetch(self, path, body=None):
-        data, headers = body and json.dumps(body).encode(), {"content-type": "application/json"}
-        request = urllib.request.Request(f"http://{self.node.http_address}{path}", data, headers)
-        try:
-            response = urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=TIMEOUT)
-        except urllib.error.HTTPError as error:
-            response = error
-        with response:
-            return response.status, response.read().decode()
-
-    def measure(self, label, operation):
-        """Record the node's CPU time for one call. The median leaves out the node's background work."""
-        samples = []
-        for _ in range(WORK_SAMPLES):
-            before = self.node.read_cpu_time()
-            operation()
-            samples.append(self.node.read_cpu_time() - before)
-        self.record(f"work of {label}", {"CPU seconds": statistics.median(samples)})
+LOADED_KEYS = 20_000
 
 
 def call_keys(node):
@@ -266,10 +55,15 @@ def call_keys(node):
     request = message_factory.GetMessageClass(METHODS["KeyValueService.Get"].input_type)(key="fruit/apple")
     batch = [{"id": 1, "method": "/gossip.v1.KeyValueService/Get", "request": encode(request.SerializeToString())}]
     call("PipelineService.Call", "", None, lambda response: [one.id for one in response.answers], calls=batch)
-
-
-def encode(value):
-    return base64.b64encode(value).decode() if isinstance(value, bytes) else value
+    batch = [{"id": 2, "method": "/gossip.v1.KeyValueService/Get", "timeout_ms": 60_000}]
+    call(
+        "PipelineService.Call",
+        "invalid",
+        None,
+        lambda response: [(one.id, one.WhichOneof("outcome")) for one in response.answers],
+        calls=batch,
+        cancelled_ids=[1],
+    )
 
 
 def reread_changed_keys(node):
@@ -426,10 +220,12 @@ def use_other_interfaces(node):
 
 
 def call_everything(node, member):
-    for step in call_keys, reread_changed_keys, call_counters, call_sets_and_events, call_registry:
-        step(node)
-    call_cluster(node, member)
-    use_other_interfaces(node)
+    with watch_everything(node):
+        for step in call_keys, reread_changed_keys, call_counters, call_sets_and_events, call_registry:
+            step(node)
+        call_cluster(node, member)
+        use_other_interfaces(node)
+        use_options(node)
 
 
 def measure_work(node):
@@ -485,9 +281,12 @@ def run(stack, linger, addresses):
     call_everything(cluster, "b")
     cluster.call("ClusterService.Join", addresses=[b.node.peer_address])
     cluster.call("ClusterService.WaitForCopies", nodes=1, all_writes=True, timeout="20s")
+    wait_for_copies(cluster)
     cluster.call("ClusterService.ForgetMember", node_id="c")
     wait_until(lambda: b.client.kv.get("page/050a", default=None))
     b.call("KeyValueService.List", prefix="fruit/")
+    b.call("CounterService.List")
+    b.call("SetService.List")
     load(cluster)
     wait_until(lambda: b.client.kv.get(f"load/{LOADED_KEYS - 1}", default=None))
     measure_work(cluster)
@@ -499,6 +298,8 @@ def run(stack, linger, addresses):
     call_peer_port(cluster)
     time.sleep(max(lingers_until - time.monotonic(), 0))
     single.call("ClusterService.GetStatus", "at the end", None, describe_status)
+    list_displaced(single)
+    use_new_fields(single)
     return seen
 
 

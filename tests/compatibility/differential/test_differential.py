@@ -1,24 +1,26 @@
 """The working tree gives the results of the last release, and `client.channel` those of a plain gRPC channel."""
 
+import re
 import shutil
 from concurrent.futures import ThreadPoolExecutor
-from pathlib import Path
 
 import pytest
 
-from tests.compatibility.differential import compare, node_calls
+from tests.compatibility.differential import compare
 from tests.compatibility.differential.compare import describe_differences, find_differences
+from tests.compatibility.differential.fields import METHODS, is_between_nodes, list_possible_fields
 from tests.support.releases import LAST, RELEASES, ROOT
 
 HOW_TO_ACCEPT = "If a difference is intended, add it to docs/upgrades.md and to differential/accepted.py."
 
 
-def test_the_script_names_every_rpc():
-    source = Path(node_calls.__file__).read_text()
-    missing = [
-        name for name in node_calls.METHODS if f'"{name}"' not in source and not node_calls.is_between_nodes(name)
-    ]
-    assert not missing, f"The differential test does not call {', '.join(missing)}. {compare.HOW_TO_COVER}"
+def test_the_scripts_name_every_rpc_and_request_field():
+    """A quick approximation. The comparison itself checks that each one was sent."""
+    words = set(re.findall(r"\w+", "".join(path.read_text() for path in compare.FOLDER.glob("*.py"))))
+    names = [name for name in METHODS if not is_between_nodes(name)]
+    names += [field for name in names for field in list_possible_fields(METHODS[name].input_type) if "=" not in field]
+    missing = sorted({name for name in names if name.rpartition(".")[2] not in words})
+    assert not missing, f"The differential test does not use {', '.join(missing)}. {compare.HOW_TO_COVER}"
 
 
 @pytest.mark.parametrize(
@@ -27,6 +29,8 @@ def test_the_script_names_every_rpc():
         ({"get": {"value": 1}}, {"get": {"value": 1, "added": 2}, "added call": {}}, []),
         ({"get": {"value": 1, "lost": 2}}, {"get": {"value": 3}}, ["get/value", "get/lost"]),
         ({"list": [{"key": "a"}]}, {"list": [{"key": "b"}]}, ["list/0/key"]),
+        ({"ttl": {"about seconds": 3600}}, {"ttl": {"about seconds": 3590}}, []),
+        ({"ttl": {"about seconds": 3600}}, {"ttl": {"about seconds": 3500}}, ["ttl"]),
         ({"list": [1]}, {"list": [1, 2]}, ["list"]),
         ({"status": {"count": None}}, {"status": {"count": {"writes": 1}}}, ["status/count"]),
         ({"work": {"CPU seconds": 0.002}}, {"work": {"CPU seconds": 0.004}}, []),
@@ -43,16 +47,9 @@ def test_the_working_tree_gives_the_results_of_the_last_release_and_of_a_plain_c
     with ThreadPoolExecutor() as pool:  # the nodes spend most of their minute waiting
         nodes = pool.submit(compare.compare_nodes, release, ROOT)
         changes, deviations = compare.compare_channels(release, ROOT)
-        # gRPC's own retries have races on a loaded machine. A fault of ours there shows in a second run too.
-        if deviations and all(one.where.startswith("retries") for one in deviations):
-            first = {one.where for one in deviations}
-            changes, deviations = (
-                [one for one in found if one.where in first or not one.where.startswith("retries")]
-                for found in compare.compare_channels(release, ROOT)
-            )
         differences, results = nodes.result()
-    uncovered = compare.list_uncovered_methods(results)
-    assert not uncovered, f"No call of {', '.join(uncovered)} has succeeded. {compare.HOW_TO_COVER}"
+    uncovered = compare.list_uncovered(results)
+    assert not uncovered, f"No valid call has used {', '.join(uncovered)}. {compare.HOW_TO_COVER}"
     assert results["single daemon: ClusterService.GetStatus at the end"]["responses"][0]["problems"] == []
     found = {
         f"Results differ from the last release. {HOW_TO_ACCEPT}": compare.remove_accepted(differences, LAST),
@@ -77,14 +74,37 @@ def test_the_comparison_finds_six_breaks_of_0_8_0(tmp_path):
     }
 
 
-@pytest.mark.soak
-def test_the_comparison_finds_a_cache_that_lists_an_overwritten_value(tmp_path):
-    cache = shutil.copytree(ROOT / "gossip_grpc", tmp_path / "gossip_grpc") / "watch/encoded_keys.py"
-    stale = "(len(cached.records), cached.records[-1]) != (len(records), records[-1])"
-    cache.write_text(cache.read_text().replace("cached.records != records", stale))
-    differences, _ = compare.compare_nodes(ROOT, tmp_path, linger=0)
-    assert (
-        "single daemon: KeyValueService.List after an overwrite, first/responses/0/100",
-        "new",
-        "old 100",
-    ) in differences
+PLANTED_REGRESSIONS = {
+    "KeyValueService.List after an overwrite, first": (
+        "watch/encoded_keys.py",
+        "cached.records != records",
+        "(len(cached.records), cached.records[-1]) != (len(records), records[-1])",
+    ),
+    "KeyValueService.Apply stale/": (
+        "core/conditions/changes.py",
+        "(None if record is None else record.dot) != expected",
+        "(record and record.origin) != (expected and expected.origin)",
+    ),
+    "KeyValueService.Get with a TTL/responses/0/entry/expire_time": (
+        "wire/common.py",
+        "return decode_milliseconds(message.ttl,",
+        "return 2 * decode_milliseconds(message.ttl,",
+    ),
+    "mirror": (
+        "watch/views.py",
+        "if entry.item.key > LAST_RESERVED]",
+        "if entry.item.key > LAST_RESERVED and entry.item.after]",
+    ),
+}
+"""For the place of each expected difference: a file of the package, a part of that file, and the part's replacement."""
+
+
+@pytest.mark.long
+def test_the_comparison_finds_planted_regressions(tmp_path):
+    package = shutil.copytree(ROOT / "gossip_grpc", tmp_path / "gossip_grpc")
+    for name, right, wrong in PLANTED_REGRESSIONS.values():
+        source = (package / name).read_text()
+        assert right in source, f"{name} has changed"
+        (package / name).write_text(source.replace(right, wrong))
+    found = "\n".join(one.where for one in compare.compare_nodes(ROOT, tmp_path, linger=0)[0])
+    assert [place for place in PLANTED_REGRESSIONS if f"single daemon: {place}" not in found] == []
