@@ -12,6 +12,7 @@ import (
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/keepalive"
 	"google.golang.org/grpc/metadata"
 	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
@@ -24,10 +25,16 @@ import (
 type fakePipeline struct {
 	gossipv1.UnimplementedPipelineServiceServer
 	streams, calls, held, cancelled, fatal, largest, timeout atomic.Int64
+
+	address string
+	isNginx atomic.Bool
 }
 
 func (p *fakePipeline) Call(stream gossipv1.PipelineService_CallServer) error {
 	p.streams.Add(1)
+	if p.isNginx.Load() {
+		_ = stream.SetHeader(metadata.Pairs("server", "nginx"))
+	}
 	response := new(gossipv1.PipelineServiceCallResponse)
 	for size := 0; stream.Send(response) == nil; time.Sleep(time.Millisecond) {
 		request, err := stream.Recv()
@@ -61,6 +68,7 @@ func startPipelining(t *testing.T, interceptors ...grpc.UnaryClientInterceptor) 
 	n, pipeline, listener := startFake(t, "a"), new(fakePipeline), must(net.Listen("tcp", "127.0.0.1:0"))
 	server := grpc.NewServer(grpc.UnknownServiceHandler(n.serve))
 	gossipv1.RegisterPipelineServiceServer(server, pipeline)
+	pipeline.address = listener.Addr().String()
 	go server.Serve(listener)
 	t.Cleanup(server.Stop)
 	client, _ := connectWithLog(t, gossip.Config{Addresses: []string{listener.Addr().String()}, Interceptors: interceptors})
@@ -148,6 +156,48 @@ func TestStreamsAreReplacedBeforeAProxyWouldAbortThem(t *testing.T) {
 	runTogether(100, func(int) { put(t, client, strings.Repeat("k", 50_000)) })
 	if pipeline.streams.Load() < 2 || pipeline.largest.Load() > 1<<20 {
 		t.Error(pipeline.streams.Load(), "streams, with up to", pipeline.largest.Load(), "bytes")
+	}
+}
+
+func TestStreamsStaySmallBehindNginx(t *testing.T) {
+	t.Parallel()
+	_, pipeline, _ := startPipelining(t)
+	pipeline.isNginx.Store(true)
+	client, before := connect(t, pipeline.address), pipeline.calls.Load()
+	eventually(t, func() bool {
+		runTogether(50, func(int) { put(t, client, strings.Repeat("k", 5_000)) })
+		return pipeline.calls.Load() > before+100
+	})
+	if pipeline.largest.Load() > 64<<10 {
+		t.Error("a stream had", pipeline.largest.Load(), "bytes")
+	}
+}
+
+func TestPipeliningCanBeTurnedOff(t *testing.T) {
+	_, pipeline, _ := startPipelining(t)
+	t.Setenv("GOSSIP_PIPELINING", "off")
+	client, before := must(gossip.Connect(pipeline.address)), pipeline.streams.Load()
+	defer client.Close()
+	for range 20 {
+		runTogether(8, func(int) { put(t, client, "key") })
+	}
+	if pipeline.streams.Load() > before {
+		t.Error("the client has opened a stream")
+	}
+}
+
+func TestAStreamIsReplacedAfterGoAway(t *testing.T) {
+	t.Parallel()
+	pipeline, listener := new(fakePipeline), must(net.Listen("tcp", "127.0.0.1:0"))
+	aging := grpc.KeepaliveParams(keepalive.ServerParameters{MaxConnectionAge: time.Second})
+	server := grpc.NewServer(grpc.UnknownServiceHandler(startFake(t, "a").serve), aging)
+	gossipv1.RegisterPipelineServiceServer(server, pipeline)
+	go server.Serve(listener)
+	t.Cleanup(server.Stop)
+	client := connect(t, listener.Addr().String())
+	eventually(t, func() bool { runTogether(2, func(int) { put(t, client, "key") }); return pipeline.streams.Load() > 1 })
+	if pipeline.largest.Load() > 200_000 {
+		t.Error("the stream was replaced only when it was full")
 	}
 }
 

@@ -68,7 +68,7 @@ OTHER_VARIABLES = (
 )
 """Environment variables that have the prefix but are not node settings."""
 
-LIMITER_VARIABLES = ("GOSSIP_BATCH_AFTER",)
+LIMITER_VARIABLES = ("GOSSIP_BATCH_AFTER", "GOSSIP_PIPELINING")
 """Variables that only applications read, so the Helm chart does not offer them."""
 
 HANDLER_VARIABLES = (
