@@ -1,10 +1,19 @@
 import subprocess
 import sys
+from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from gossip_grpc.security.cluster_key import new_key
+from tests.stock_clients.contract_programs import LANGUAGES, build_program
 from tests.support.processes import DEADLINE
+
+
+@pytest.fixture(scope="session")
+def commands(tmp_path_factory):
+    directories = [tmp_path_factory.mktemp(language) for language in LANGUAGES]
+    with ThreadPoolExecutor() as pool:
+        return dict(zip(LANGUAGES, pool.map(build_program, LANGUAGES, directories), strict=True))
 
 
 @pytest.fixture

@@ -9,13 +9,17 @@ the program adds no retries. The responses are:
     ID error REASON maybe|no MESSAGE     the node's reason or `-`, and whether the call may have taken effect
 
     get KEY -> [VALUE]                   put KEY VALUE                  delete KEY
-    create KEY VALUE -> true|false       append KEY WORD                add KEY AMOUNT -> VALUE
+    create KEY VALUE -> true|false       append KEY WORD -> ATTEMPTS    add KEY AMOUNT -> VALUE
     publish TOPIC TEXT                   copies NODES                   register SERVICE ADDRESS PORT
-    resolve SERVICE -> ADDRESS:PORT...
+    resolve SERVICE -> ADDRESS:PORT...   list PREFIX -> KEY...          drain SERVICE ADDRESS PORT
+    counter KEY -> VALUE                 nest KEY                       proceed KEY
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
+    keys PREFIX -> KEY=[VALUE]           sell KEY put|upload|receipt -> written, REASON|confirmed, ...
 
-`append` adds the word and a comma with a conditional update. The last three verbs are streams.
+`append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
+The last five verbs are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits for a copy.
+With `receipt`, it reads the key before that wait.
 """
 
 import asyncio

@@ -13,30 +13,25 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.server.servicers.discovery import DiscoveryServicer
-from tests.stock_clients.contract_programs import LANGUAGES, build_program, run_program
+from tests.stock_clients.contract_programs import LANGUAGES, run_program
+from tests.stock_clients.nginx import run_nginx
 from tests.stock_clients.service_address import ServiceAddress
 from tests.stock_clients.shops import list_tls_variables
 from tests.support.networks import CLIENT_PORT, Cluster, Network, eventually
 from tests.support.nodes import cluster, config, read_into, until
+from tests.support.ports import free_ports
 
 FAILOVER_SECONDS = {"killed": 3, "hung": 12, "isolated": 12}
+PER_CALL_PROXY_SECONDS = 20
 OVERLAP_SECONDS = 5
 """For how long a client holds its registration at both nodes."""
 DEADLINE_SECONDS, TOLERANCE_SECONDS = 2, 2
 """The deadline of a call that must fail, and by how much its error may be late."""
-
-
-@pytest.fixture(scope="module")
-def commands(tmp_path_factory):
-    directories = [tmp_path_factory.mktemp(language) for language in LANGUAGES]
-    with ThreadPoolExecutor() as pool:
-        return dict(zip(LANGUAGES, pool.map(build_program, LANGUAGES, directories), strict=True))
 
 
 class Fleet:
@@ -275,6 +270,43 @@ async def test_clients_leave_a_failed_node_in_time_and_lose_nothing(fleet, netwo
     seconds = {program: round(arrival - failed_at, 1) for program, arrival in arrivals.items()}
     print(f"\nseconds until the mirror is current: {seconds}")  # noqa: T201  pytest -s
     assert max(seconds.values()) <= FAILOVER_SECONDS[fault], seconds
+
+
+@pytest.mark.parametrize("fault", ["hung", "isolated"])
+async def test_a_mirror_leaves_a_failed_node_that_a_proxy_has_picked_for_it(
+    fleet, network, commands, cluster_key, fault
+):
+    """Each language's first watch goes to a. Its second one, and all other calls, go to b."""
+    nodes, addresses = fleet.nodes, dict(zip(commands, free_ports(len(commands)), strict=True))
+    await fleet.start_nodes(*"abc")
+    a, b = (f"{nodes.hosts[name].address}:{CLIENT_PORT}" for name in "ab")
+    servers = "grpc_ssl_certificate client.crt; grpc_ssl_certificate_key client.key;" + "".join(
+        f"""upstream {language} {{ server {a}; server {b}; }}
+        server {{
+            listen {address} http2;
+            location / {{ grpc_pass grpcs://{b}; }}
+            location /gossip.v1.KeyValueService/Watch {{ grpc_pass grpcs://{language}; }}
+        }}"""
+        for language, address in addresses.items()
+    )
+    async with run_nginx(cluster_key.parent, servers), contextlib.AsyncExitStack() as stack:
+        for language, address in addresses.items():
+            program = await stack.enter_async_context(
+                run_program(language, commands[language], {"GOSSIP_ADDRESS": address})
+            )
+            fleet.programs.append(program)
+        fleet.mirrors = {program: program.send("mirror", "flags/") for program in fleet.programs}
+        await fleet.change_flags("b")
+        assert (await nodes.client("a").status()).watchers == len(commands)
+        failed_at = time.monotonic()
+        if fault == "hung":
+            nodes.processes["a"].process.send_signal(signal.SIGSTOP)
+        else:
+            network.split([nodes.hosts["a"]], [nodes.hosts["b"], nodes.hosts["c"]])
+        arrivals = await fleet.change_flags("b")
+    seconds = {program: round(arrival - failed_at, 1) for program, arrival in arrivals.items()}
+    print(f"\nseconds until the mirror is current: {seconds}")  # noqa: T201  pytest -s
+    assert max(seconds.values()) <= PER_CALL_PROXY_SECONDS, seconds
 
 
 async def drop_responses(fleet):

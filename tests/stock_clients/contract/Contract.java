@@ -4,16 +4,25 @@ import static java.util.stream.Collectors.joining;
 import io.gossip.client.GossipClient;
 import io.gossip.client.GossipException;
 import io.gossip.client.Mirror;
-import io.gossip.v1.Instance;
+import io.gossip.client.Receipt;
+import io.gossip.client.RegisteredInstance;
+import io.gossip.v1.*;
+import io.grpc.StatusException;
 import java.io.BufferedReader;
 import java.io.IOException;
 import java.io.InputStreamReader;
 import java.time.Duration;
 import java.util.List;
+import java.util.Map;
+import java.util.concurrent.ConcurrentHashMap;
+import java.util.concurrent.Semaphore;
 import java.util.function.Consumer;
 
 /** The Java program of the contract suite. It runs the requests on its standard input with the library. */
 public class Contract {
+  static final Map<String, RegisteredInstance> registrations = new ConcurrentHashMap<>();
+  static final Map<String, Semaphore> gates = new ConcurrentHashMap<>();
+
   public static void main(String[] args) throws IOException {
     warmUp();
     try (var client = GossipClient.connect()) {
@@ -64,16 +73,65 @@ public class Contract {
       case "put": client.put(name, arguments.get(1)); return "";
       case "delete": client.delete(name); return "";
       case "create": return String.valueOf(client.create(name, arguments.get(1)));
-      case "append": client.update(name, old -> old.orElse("") + arguments.get(1) + ","); return "";
+      case "append":
+        int[] attempts = {0};
+        client.update(name, old -> {
+          attempts[0]++;
+          return old.orElse("") + arguments.get(1) + ",";
+        });
+        return String.valueOf(attempts[0]);
+      case "nest": client.update(name, old -> old.orElseGet(() -> client.update(name, unused -> "inner")) + ",outer"); return "";
+      case "list": return client.list(name).map(Entry::getKey).collect(joining(" "));
+      case "counter": return String.valueOf(client.getCounter(name));
+      case "drain": registrations.get(arguments.get(2)).drain(Duration.ZERO); return "";
+      case "proceed": gates.get(name).release(); return "";
+      case "sell": sell(client, name, arguments.get(1), emit); return null;
+      case "keys": client.watch(name, change -> emit.accept(change.key() + "=" + change.text().orElse(""))); return null;
       case "add": return String.valueOf(client.add(name, Long.parseLong(arguments.get(1))));
       case "publish": client.publish(name, arguments.get(1)); return "";
       case "copies": client.waitForCopies(Integer.parseInt(name)); return "";
-      case "register": client.register(name, arguments.get(1), Integer.parseInt(arguments.get(2))); return "";
+      case "register": registrations.put(arguments.get(2), client.register(name, arguments.get(1), Integer.parseInt(arguments.get(2)))); return "";
       case "resolve": return listAddresses(client.resolve(name));
       case "watch": client.watchService(name, instances -> emit.accept(listAddresses(instances))); return null;
       case "subscribe": client.subscribe(name, event -> emit.accept(event.getPayload().getText())); return null;
       case "mirror": followMirror(client.mirror(name), emit); return null;
       default: throw new IllegalArgumentException(verb + " is no verb of the contract");
+    }
+  }
+
+  static void sell(GossipClient shared, String key, String mode, Consumer<String> emit) throws InterruptedException {
+    gates.put(key, new Semaphore(0));
+    for (int round = 0; round < 2; round++) {
+      var client = mode.equals("receipt") ? shared.withReceipt(new Receipt()) : shared;
+      if (mode.equals("upload")) {
+        upload(client, key);
+      } else {
+        client.put(key, "sale");
+      }
+      emit.accept("written");
+      gates.get(key).acquire();
+      emit.accept((mode.equals("receipt") ? report(() -> client.get(key)) + " " : "") + report(() -> client.waitForCopies(1)));
+    }
+  }
+
+  static void upload(GossipClient client, String key) throws InterruptedException {
+    var entry = PutManyEntry.newBuilder().setKey(key).setValue(Value.newBuilder().setText("sale"));
+    var call = KeyValueServiceGrpc.newBlockingV2Stub(client.channel()).putMany();
+    try {
+      call.write(KeyValueServicePutManyRequest.newBuilder().addEntries(entry).build());
+      call.halfClose();
+      call.read();
+    } catch (StatusException error) {
+      throw GossipException.from(error);
+    }
+  }
+
+  static String report(Runnable call) {
+    try {
+      call.run();
+      return "confirmed";
+    } catch (GossipException error) {
+      return error.reason();
     }
   }
 

@@ -5,6 +5,7 @@ import logging
 import sys
 import threading
 import time
+from queue import SimpleQueue
 
 from gossip_grpc import Client, ConditionFailedError, GossipError
 
@@ -12,10 +13,11 @@ logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 # With a session, a client that keeps writing stays with an isolated node, so that it can read its own writes.
 client = Client.from_env(sessions=False)
 resources = contextlib.ExitStack()
+registrations, gates = {}, {}
 output_lock = threading.Lock()
 
 
-def call(verb, words, timeout):
+def call(verb, words, timeout):  # noqa: PLR0912  one case for each verb
     match verb, words:
         case "get", [key]:
             entry = client.kv.get(key, default=None, timeout=timeout)
@@ -31,7 +33,19 @@ def call(verb, words, timeout):
                 return ["false"]
             return ["true"]
         case "append", [key, word]:
-            client.kv.update(key, lambda text: f"{text}{word},", default="", retry_for=timeout, timeout=timeout)
+            seen, limits = [], {"retry_for": timeout, "timeout": timeout}
+            client.kv.update(key, lambda text: seen.append(text) or f"{text}{word},", default="", **limits)
+            return [len(seen)]
+        case "nest", [key]:
+            client.kv.update(key, lambda text: (text or client.kv.update(key, lambda _: "inner").value) + ",outer")
+        case "list", [prefix]:
+            return [entry.key for entry in client.kv.list(prefix)]
+        case "counter", [key]:
+            return [int(client.counter.get(key))]
+        case "drain", [_, _, port]:
+            registrations[port].drain(0)
+        case "proceed", [key]:
+            gates[key].put(None)
         case "add", [key, amount]:
             return [int(client.counter.add(key, int(amount), timeout=timeout))]
         case "publish", [topic, text]:
@@ -39,7 +53,7 @@ def call(verb, words, timeout):
         case "copies", [nodes]:
             client.wait_for_copies(int(nodes), timeout=timeout)
         case "register", [service, address, port]:
-            resources.enter_context(client.register(service, int(port), address=address, wait=2))
+            registrations[port] = resources.enter_context(client.register(service, int(port), address=address, wait=2))
         case "resolve", [service]:
             return client.resolve(service, timeout=timeout)
     return []
@@ -58,9 +72,32 @@ def subscribe(topic):
     return ([message.event.payload] for message in client.event.subscribe(topic) if message.event)
 
 
+def watch_keys(prefix):
+    return ([f"{one.key}={one.entry.value if one.entry else ''}"] for one in client.kv.watch(prefix) if one.key)
+
+
+def sell(key, mode):
+    gates[key] = SimpleQueue()
+    for _ in range(2):  # a thread needs no receipt
+        client.kv.put_many({key: "sale"}) if mode == "upload" else client.kv.put(key, "sale")
+        yield ["written"]
+        gates[key].get()
+        try:
+            client.wait_for_copies(timeout=30)
+            yield ["confirmed"]
+        except GossipError as error:
+            yield [error.reason]
+
+
 def serve(line):
     number, seconds, verb, *words = line.split()
-    streams = {"mirror": mirror, "subscribe": subscribe, "watch": client.watch_service}
+    streams = {
+        "mirror": mirror,
+        "subscribe": subscribe,
+        "watch": client.watch_service,
+        "keys": watch_keys,
+        "sell": sell,
+    }
     try:
         if verb in streams:
             for item in streams[verb](*words):

@@ -1,6 +1,7 @@
 // The contract's program in TypeScript. ../contract_programs.py describes the protocol.
 import { createInterface } from "node:readline";
-import { Client, GossipError, type Instance } from "gossip-grpc";
+import { Client, type DrainableRegistration, GossipError, type Instance, Receipt } from "gossip-grpc";
+import { KeyValueService } from "gossip-grpc/v1/kv";
 
 type Words = unknown[];
 type Verb = (words: [string, string, string], options: { timeout: number }) => Promise<Words> | AsyncIterable<Words>;
@@ -8,17 +9,33 @@ type Verb = (words: [string, string, string], options: { timeout: number }) => P
 const client = new Client();
 const describe = (instances: Instance[]) => instances.map(({ address, port }) => `${address}:${port}`);
 const none = () => [];
+const registrations = new Map<string, DrainableRegistration>();
+const gates = new Map<string, () => void>();
 
 const verbs: Record<string, Verb> = {
   get: async ([key], options) => [await client.get(key, options)].filter((value) => value !== undefined),
   put: ([key, value], options) => client.put(key, value, options).then(none),
   delete: ([key], options) => client.delete(key, options).then(none),
   create: async ([key, value], options) => [await client.create(key, value, options)],
-  append: ([key, word], options) => client.update(key, (text) => `${text ?? ""}${word},`, options).then(none),
+  async append([key, word], options) {
+    let attempts = 0;
+    await client.update(key, (text) => (attempts++, `${text ?? ""}${word},`), options);
+    return [attempts];
+  },
+  nest: ([key]) => client.update(key, async (text) => `${text ?? (await client.update(key, () => "inner"))},outer`).then(none),
+  async list([prefix], options) {
+    const keys = [];
+    for await (const { key } of client.list(prefix, options)) keys.push(key);
+    return keys;
+  },
+  counter: async ([key], options) => [await client.getCounter(key, options)],
   add: async ([key, amount], options) => [await client.add(key, Number(amount), options)],
   publish: ([topic, text], options) => client.publish(topic, text, options).then(none),
   copies: ([nodes], options) => client.waitForCopies({ nodes: Number(nodes), ...options }).then(none),
-  register: ([service, address, port]) => client.register({ service, address, port: Number(port) }).then(none),
+  register: ([service, address, port]) =>
+    client.register({ service, address, port: Number(port) }).then((made) => registrations.set(port, made)).then(none),
+  drain: ([, , port]) => registrations.get(port)!.drain({ wait: 0 }).then(none),
+  proceed: async ([key]) => (gates.get(key)!(), []),
   resolve: ([service], options) => client.resolve(service, options).then(describe),
   async *watch([service]) {
     for await (const instances of client.watchService(service)) yield describe(instances);
@@ -26,6 +43,20 @@ const verbs: Record<string, Verb> = {
   async *mirror([prefix]) {
     for await (const { isStale, entries } of client.mirror(prefix).changes()) {
       yield [isStale ? "stale" : "current", ...[...entries].map(([key, value]) => `${key}=${value}`)];
+    }
+  },
+  async *keys([prefix]) {
+    for await (const { key, value } of client.watch(prefix)) yield [`${key}=${value ?? ""}`];
+  },
+  async *sell([key, mode], { timeout }) {
+    for (const _ of [1, 2]) {
+      const options = { timeout, receipt: mode === "receipt" ? new Receipt() : undefined };
+      const entries = [{ key, value: { kind: { case: "text" as const, value: "sale" } } }];
+      await (mode === "upload" ? client.stub(KeyValueService).putMany([{ entries }]) : client.put(key, "sale", options));
+      yield ["written"];
+      await new Promise<void>((resolve) => gates.set(key, resolve));
+      const report = (call: Promise<unknown>) => call.then(() => "confirmed", (error) => error.reason);
+      yield [...(options.receipt ? [await report(client.get(key, options))] : []), await report(client.waitForCopies(options))];
     }
   },
   async *subscribe([topic]) {

@@ -11,11 +11,14 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"sync"
 	"time"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 	"github.com/gossip-grpc/gossip-grpc/go/gossip"
 )
+
+var gates sync.Map
 
 func main() {
 	client, err := gossip.Connect()
@@ -66,10 +69,48 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		})
 		return []string{strconv.FormatBool(response.GetConflict() == nil)}, err
 	case "append":
+		attempts := 0
 		_, err := client.Update(ctx, name, func(entry *gossipv1.Entry) (*gossipv1.Value, error) {
+			attempts++
 			return text(entry.GetValue().GetText() + arguments[1] + ","), nil
 		})
+		return []string{strconv.Itoa(attempts)}, err
+	case "nest":
+		_, err := client.Update(ctx, name, func(entry *gossipv1.Entry) (_ *gossipv1.Value, err error) {
+			if entry == nil {
+				_, err = client.Update(ctx, name, func(*gossipv1.Entry) (*gossipv1.Value, error) { return text("inner"), nil })
+			}
+			return text(entry.GetValue().GetText() + ",outer"), err
+		})
 		return nil, err
+	case "list":
+		var keys []string
+		for entry, err := range client.List(ctx, name) {
+			if err != nil {
+				return nil, err
+			}
+			keys = append(keys, entry.Key)
+		}
+		return keys, nil
+	case "counter":
+		value, err := client.GetCounter(ctx, name)
+		return []string{fmt.Sprint(value)}, err
+	case "drain":
+		return nil, client.Drain(ctx, &gossip.Registration{Service: name, Address: arguments[1], Port: uint32(parse(arguments[2]))}, 0)
+	case "proceed":
+		gate, _ := gates.Load(name)
+		gate.(chan bool) <- true
+		return nil, nil
+	case "sell":
+		return nil, sell(forever, client, name, arguments[1], emit)
+	case "keys":
+		for event, err := range client.WatchPrefix(forever, name) {
+			if err != nil {
+				return nil, err
+			} else if event.Key != "" {
+				emit(event.Key + "=" + event.Entry.GetValue().GetText())
+			}
+		}
 	case "add":
 		response, err := client.Counter.Add(ctx, &gossipv1.CounterServiceAddRequest{Key: name, Amount: parse(arguments[1])})
 		return []string{fmt.Sprint(response.GetCounter().GetValue())}, err
@@ -103,6 +144,42 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		return nil, followMirror(client.Mirror(forever, name), emit)
 	}
 	return nil, fmt.Errorf("%s is no verb of the contract", verb)
+}
+
+func sell(ctx context.Context, client *gossip.Client, key, mode string, emit func(...string)) error {
+	gate := make(chan bool)
+	gates.Store(key, gate)
+	report := func(_ any, err error) string {
+		return map[bool]string{true: "confirmed", false: cmp.Or(gossip.Reason(err), "-")}[err == nil]
+	}
+	for range 2 {
+		receipt, err := write(ctx, client, key, mode == "upload")
+		if err != nil {
+			return err
+		}
+		emit("written")
+		<-gate
+		wait, outcomes := new(gossipv1.ClusterServiceWaitForCopiesRequest), []string(nil)
+		if mode == "receipt" {
+			wait.Session, outcomes = gossip.MergeReceipts(receipt), []string{report(client.GetCounter(ctx, key, receipt))}
+		}
+		emit(append(outcomes, report(client.Cluster.WaitForCopies(ctx, wait)))...)
+	}
+	return nil
+}
+
+func write(ctx context.Context, client *gossip.Client, key string, isUpload bool) (*gossipv1.Session, error) {
+	if !isUpload {
+		response, err := client.KV.Put(ctx, &gossipv1.KeyValueServicePutRequest{Key: key, Value: text("sale")})
+		return response.GetSession(), err
+	}
+	upload, err := client.KV.PutMany(ctx)
+	if err != nil {
+		return nil, err
+	}
+	_ = upload.Send(&gossipv1.KeyValueServicePutManyRequest{Entries: []*gossipv1.PutManyEntry{{Key: key, Value: text("sale")}}})
+	response, err := upload.CloseAndRecv()
+	return response.GetSession(), err
 }
 
 func followMirror(mirror *gossip.Mirror, emit func(...string)) error {

@@ -1,0 +1,296 @@
+"""The rows of the libraries' contract that need no network faults. `make clients` runs this file."""
+
+import asyncio
+import contextlib
+import signal
+import subprocess
+import sys
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.security.access import Role, format_entry
+from gossip_grpc.security.cluster_key import new_key
+from gossip_grpc.server.access import certificates
+from tests.stock_clients.contract_programs import run_program
+from tests.stock_clients.nginx import DRAIN_SECONDS, run_nginx
+from tests.stock_clients.shops import list_tls_variables
+from tests.support.networks import eventually
+from tests.support.nodes import cluster, config, read_into, until
+from tests.support.ports import free_ports
+from tests.support.processes import NodeProcess, agree
+
+OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
+RELOAD_SECONDS = 15
+"""Within this time, a client has moved to its new files, and has ended the overlap of its registrations."""
+
+
+@pytest.fixture
+async def stack():
+    async with contextlib.AsyncExitStack() as opened:
+        yield opened
+
+
+@pytest.fixture
+def connect(commands, stack):
+    """Starts a program in each language."""
+
+    async def start(*addresses, **variables):
+        variables["GOSSIP_ADDRESS"] = ",".join(addresses)
+        programs = [await stack.enter_async_context(run_program(*one, variables)) for one in commands.items()]
+        await call_each(programs, "get", "flags/own/connected")
+        return programs
+
+    return start
+
+
+@pytest.fixture
+def start_node(stack):
+    async def start(name, *flags, **env):
+        node = await NodeProcess.start("--node-id", name, *map(str, flags), env=env)
+        stack.push_async_callback(node.close)
+        return node
+
+    return start
+
+
+@pytest.fixture
+async def node(stack):
+    return await stack.enter_async_context(Node(config()))
+
+
+async def call_each(programs, *words):
+    return await asyncio.gather(*(program.call(*words) for program in programs))
+
+
+def open_streams(programs, *words):
+    return {program: program.send(*words) for program in programs}
+
+
+async def expect_last(streams, *words, after=None):
+    """Wait until these words are the last item of every stream. `after` is awaited before each look."""
+
+    async def has_arrived():
+        if after:
+            await after()
+        return all(items and set(items[-1].words) == set(words) for items in streams.values())
+
+    await eventually(has_arrived, lambda: f"not {words}: { {one: items[-1:] for one, items in streams.items()} }")
+
+
+@contextlib.asynccontextmanager
+async def expect_no_failed_call(programs, callers=1, value="value"):
+    ended = asyncio.Event()
+
+    async def put(program):
+        while not ended.is_set():
+            await asyncio.gather(*(program.call("put", "key", value) for _ in range(callers)))
+            await asyncio.sleep(0.05)
+
+    async with asyncio.TaskGroup() as writers:
+        for program in programs:
+            writers.create_task(put(program))
+        yield
+        ended.set()
+
+
+@contextlib.asynccontextmanager
+async def expect_steady_instances(programs, node):
+    """Each program registers an instance, which must stay listed, and at its first node."""
+    lists = []
+    for port, program in enumerate(programs, 8000):
+        await program.call("register", "shop", "192.0.2.1", port)
+    watcher = asyncio.create_task(read_into(lists, node.watch_service("shop")))
+    await until(lambda: lists and len(lists[-1]) == len(programs))
+    del lists[:-1]
+    yield
+    watcher.cancel()
+    assert len({frozenset((one.port, one.node_id) for one in instances) for instances in lists}) == 1, lists
+
+
+def replace_file(path, *lines):
+    new = path.with_suffix(".new")
+    new.touch(0o600)
+    new.write_text("\n".join(lines))
+    return str(new.replace(path))
+
+
+async def test_a_listing_has_all_pages_and_a_counter_can_be_read(node, connect):
+    keys = [f"k/{number:04}" for number in range(2_100)]
+    await node.kv.put_many(dict.fromkeys([*keys, "other"], ""))
+    await node.counter.add("visits", 2**60 + 1)
+    for program in await connect(node.client_address):
+        assert await program.call("list", "k/") == keys
+        assert await program.call("list", "none/") == []
+        assert await program.call("counter", "visits") == [str(2**60 + 1)]
+        assert await program.call("counter", "none") == ["0"]
+
+
+async def test_a_key_watch_and_a_drained_instance_move_to_the_next_node(stack, connect):
+    first, second = await stack.enter_async_context(cluster(2))
+    programs = await connect(first.client_address, second.client_address)
+    await first.kv.put("k/a", "1")
+    watches = open_streams(programs, "keys", "k/")
+    await expect_last(watches, "k/a=1")
+    await first.kv.delete("k/a")
+    await expect_last(watches, "k/a=")
+    for port, program in enumerate(programs, 8000):
+        await program.call("register", "shop", "192.0.2.1", port)
+        await program.call("drain", "shop", "192.0.2.1", port)
+        assert await program.call("resolve", "shop") == []
+
+    await first.stop()
+    await second.kv.put("k/b", "2")
+    await expect_last(watches, "k/b=2")
+
+    async def have_moved():
+        instances = await second.resolve("shop", include_unhealthy=True)
+        return [(one.node_id, one.health) for one in instances] == [("n1", "draining")] * len(programs)
+
+    await eventually(have_moved, lambda: "the instances are not draining at the second node")
+
+
+async def test_the_updates_of_one_client_take_turns_and_may_be_nested(stack, connect):
+    nodes = await stack.enter_async_context(cluster(3))
+    for program in await connect(nodes[2].client_address):
+        attempts = await asyncio.gather(*(program.call("append", program, number) for number in range(40)))
+        assert sum(int(count) for [count] in attempts) <= 80, program
+        await program.call("nest", f"nested/{program}")
+        await program.call("copies", 2)
+        assert (await program.call("get", program))[0].count(",") == 40
+        assert await program.call("get", f"nested/{program}") == ["inner,outer"]
+
+
+async def test_mirrors_work_at_a_branch_that_has_restarted_offline(start_node, connect, tmp_path):
+    office, [address] = await start_node("office"), free_ports(1)
+    flags = "--join", office.peer_address, "--client-listen", address, "--data-dir", tmp_path / "data"
+    branch = await start_node("branch", *flags)
+    await agree([office, branch], members=2)
+    programs = await connect(address)
+    running = open_streams(programs, "mirror", "tea")
+    await programs[0].call("put", "tea", 3)
+    await expect_last(running, "current", "tea=3")
+    await office.close()
+    await branch.close()
+
+    await start_node("branch", *flags, GOSSIP_BOOTSTRAP_WINDOW="1s")
+    opened = open_streams(programs, "mirror", "tea")
+    await expect_last(opened, "stale", "tea=3")
+    await programs[0].call("put", "tea", 4)
+    for mirrors in (running, opened):
+        await expect_last(mirrors, "stale", "tea=4")
+
+
+async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(start_node, connect):
+    alone = await start_node("a", "--client-listen", address := free_ports(1)[0])
+    programs = await connect(address)
+    modes = {"first": "put", "proven": "receipt", "second": "put", "streamed": "upload"}
+    sales = {key: open_streams(programs, "sell", key, mode) for key, mode in modes.items()}
+    for streams in sales.values():
+        await expect_last(streams, "written")
+    await alone.close()
+    empty = await start_node("a", "--client-listen", address)
+    await agree([empty, await start_node("b", "--join", empty.peer_address)], members=2)
+    await call_each(programs, "get", "key")
+
+    async def expect_outcome(key, outcome, count):
+        await call_each(programs, "proceed", key)
+        await until(lambda: all(len(items) >= count for items in sales[key].values()))
+        found = {one: set(items[1 if count == 3 else 3].words) for one, items in sales[key].items()}
+        assert found == dict.fromkeys(programs, frozenset([outcome])), key
+
+    await expect_outcome("first", "SESSION_LOST", 3)
+    await expect_outcome("proven", "SESSION_LOST", 3)
+    await expect_outcome("proven", "confirmed", 4)  # although the writes of other callers are still lost
+    for key in ("second", "streamed"):
+        await expect_outcome(key, "SESSION_LOST", 3)
+    for key in ("first", "second", "streamed"):
+        await expect_outcome(key, "confirmed", 4)
+
+
+async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_path, monkeypatch):
+    def allow(*names):
+        entry = format_entry("shop", OLD_TOKEN, Role.READ, {"prefixes": [f"flags/{name}/" for name in names]})
+        return replace_file(tmp_path / "access.toml", entry)
+
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.1)
+    node = await stack.enter_async_context(Node(config(access_file=allow("own"))))
+    await node.kv.put_many({f"flags/{name}/a": "1" for name in ("own", "all", "new")})
+    programs = await connect(node.client_address, GOSSIP_TOKEN=OLD_TOKEN)
+    mirrors, subscriptions = open_streams(programs, "mirror", "flags/"), open_streams(programs, "subscribe", "flags/*")
+    for names in (["own"], ["own", "all"], ["own"], ["new"]):
+        allow(*names)
+        await expect_last(mirrors, "current", *(f"flags/{name}/a=1" for name in names))
+        await expect_last(
+            subscriptions, names[-1], after=lambda last=names[-1]: node.event.publish(f"flags/{last}/a", last)
+        )
+
+
+async def test_a_rotated_token_fails_no_call_and_drops_no_instance(stack, connect, tmp_path, monkeypatch):
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.1)
+    old, new = (format_entry(token[0], token, Role.WRITE, {}) for token in (OLD_TOKEN, NEW_TOKEN))
+    node = await stack.enter_async_context(Node(config(access_file=replace_file(tmp_path / "access", old, new))))
+    programs = await connect(node.client_address, GOSSIP_TOKEN_FILE=replace_file(tmp_path / "token", OLD_TOKEN))
+    async with expect_steady_instances(programs, node), expect_no_failed_call(programs):
+        replace_file(tmp_path / "token", NEW_TOKEN)
+        await asyncio.sleep(RELOAD_SECONDS)
+        replace_file(tmp_path / "access", new)
+        await asyncio.sleep(3)  # the node checks idle streams once a second
+
+
+async def test_a_rotated_cluster_key_fails_no_call_and_drops_no_instance(stack, connect, cluster_key, monkeypatch):
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.1)
+    old, new = cluster_key.read_text().strip(), new_key()
+    node = await stack.enter_async_context(Node(config(cluster_key_file=str(cluster_key))))
+    programs = await connect(node.client_address, **list_tls_variables(cluster_key))
+    command = [sys.executable, "-m", "gossip_grpc", "key", "client", cluster_key.parent, "--cluster-key-file"]
+    async with expect_steady_instances(programs, node), expect_no_failed_call(programs):
+        for of_node, of_clients in (([old, new], [old, new]), ([new, old], [new])):
+            replace_file(cluster_key, *of_node)
+            await asyncio.to_thread(
+                subprocess.check_call, [*command, replace_file(cluster_key.with_name("issuer"), *of_clients)]
+            )
+        await asyncio.sleep(RELOAD_SECONDS)
+        replace_file(cluster_key, new)
+        await asyncio.sleep(3)  # as above
+
+
+async def test_a_client_with_a_list_stays_at_its_node_when_the_connection_ages(stack, connect):
+    nodes = await stack.enter_async_context(cluster(2, max_connection_age=20))
+    programs = await connect(*(node.client_address for node in nodes))
+    async with expect_steady_instances(programs, nodes[0]), expect_no_failed_call(programs):
+        await asyncio.sleep(25)
+
+
+@pytest.mark.parametrize("limits", ["", "keepalive_requests 50;"], ids=["reload", "request-limit"])
+async def test_no_call_fails_when_a_proxy_sends_goaway(start_node, stack, connect, tmp_path, limits):
+    node, [address] = await start_node("a"), free_ports(1)
+    server = f"{limits} server {{ listen {address} http2; location / {{ grpc_pass grpc://{node.client_address}; }} }}"
+    nginx = await stack.enter_async_context(run_nginx(tmp_path, server))
+    async with expect_no_failed_call(await connect(address), callers=8):
+        for _ in range(2):
+            await asyncio.sleep(1)
+            nginx.send_signal(signal.SIGHUP)
+            await asyncio.sleep(DRAIN_SECONDS + 1)
+
+
+async def test_a_stream_beyond_the_limit_fails_and_calls_keep_working(node, connect):
+    for program in await connect(node.client_address):
+        streams = []
+        while len(streams) < 990:
+            streams += [program.send("watch", "shop") for _ in range(30)]
+            await until(lambda opened=streams: all(opened))
+        assert (await program.attempt("subscribe", "news")).words[:2] == ["WATCH_LIMIT", "no"], program
+        await program.call("put", "key", "value")
+        await program.close()
+
+
+async def test_a_program_exits_after_its_close_although_its_node_hangs(start_node, connect, cluster_key):
+    node = await start_node("a", "--cluster-key-file", cluster_key)
+    programs = await connect(node.client_address, **list_tls_variables(cluster_key))
+    mirrors = open_streams(programs, "mirror", "tea")
+    await expect_last(mirrors, "current")
+    node.process.send_signal(signal.SIGSTOP)
+    await expect_last(mirrors, "stale")
+    await asyncio.gather(*(program.attempt("get", "key", seconds=2) for program in programs))  # the client dials again
+    await asyncio.gather(*(program.close() for program in programs))
