@@ -3,14 +3,14 @@
 import grpc.aio
 import pytest
 
-from gossip_grpc import Node
+from gossip_grpc import AsyncClient, Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.server.access import stream_limit
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE
 
 
-async def test_a_full_connection_rejects_streams_unless_it_is_a_proxys(monkeypatch):
+async def test_a_full_connection_rejects_streams_unless_its_client_limits_them_itself(monkeypatch):
     monkeypatch.setattr(stream_limit, "MAX_STREAMS", 1)
     async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
         kv = kv_pb2_grpc.KeyValueServiceStub(channel)
@@ -25,6 +25,8 @@ async def test_a_full_connection_rejects_streams_unless_it_is_a_proxys(monkeypat
             await watch()
         await kv.List(kv_pb2.KeyValueServiceListRequest(), timeout=DEADLINE)
         (await watch(("x-forwarded-proto", "http"))).cancel()
+        async with AsyncClient(node.client_address) as client, client.kv.mirror("a"), client.kv.mirror("b"):
+            pass
         first.cancel()
         await until(lambda: not node.running.watchers.count)
         await watch()

@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any
 
+from gossip_grpc.common.client_names import CLIENT
 from gossip_grpc.errors import LimitError, Reason
 
 MAX_STREAMS = 995
@@ -33,7 +34,7 @@ class StreamLimit:
             yield
             return
         peer = caller.peer()
-        if self._streams[peer] >= MAX_STREAMS and _is_one_clients_connection(caller):
+        if self._streams[peer] >= MAX_STREAMS and _needs_limit(caller):
             raise LimitError(
                 f"this connection already has {MAX_STREAMS} watches, subscriptions and registrations, and more would "
                 "block its other calls; watch a common prefix instead, or open another connection",
@@ -48,7 +49,10 @@ class StreamLimit:
                 del self._streams[peer]
 
 
-def _is_one_clients_connection(caller: Any) -> bool:
-    """All connections to a Unix socket look alike, and a proxy opens another connection once this one is full."""
-    is_proxy = any(name.startswith(_PROXY_HEADERS) for name, _ in caller.invocation_metadata() or ())
-    return caller.peer().startswith("ipv") and not is_proxy
+def _needs_limit(caller: Any) -> bool:
+    metadata = dict(caller.invocation_metadata() or ())
+    if any(name.startswith(_PROXY_HEADERS) for name in metadata):
+        return False  # a proxy opens another connection once this one is full
+    if "gossip-grpc-python" in metadata.get(CLIENT, ""):
+        return False  # it has its own limit, and may reopen many streams before their old calls have ended here
+    return bool(caller.peer().startswith("ipv"))  # all connections to a Unix socket look alike
