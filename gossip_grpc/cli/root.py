@@ -37,7 +37,7 @@ COMMANDS = {
     "top": ("gossip_grpc.cli.top:top", "Watch the cluster live."),
     "debug": ("gossip_grpc.cli.debug:debug", "Write a diagnostics archive for a bug report."),
     "key": ("gossip_grpc.cli.key:key", "Create the key that secures a cluster."),
-    "token": ("gossip_grpc.cli.token:token", "Create access tokens for clients."),
+    "token": ("gossip_grpc.cli.token:token", "Create, list and revoke the access tokens of clients."),
     "proto": ("gossip_grpc.cli.proto:proto", "Write the API's .proto files and gRPC service config to DIRECTORY."),
     "simulate": ("gossip_grpc.lab.commands.simulate:simulate", "Watch gossip spread, without a cluster."),
     "config": ("gossip_grpc.cli.node:config", "Check and print a node's configuration."),

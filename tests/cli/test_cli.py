@@ -775,7 +775,7 @@ def test_explain_describes_the_reason_for_a_status(node: FakeNode, cli: Cli, mon
         "  node-a  accusing it: phi 12.3, last heartbeat 4.2 s ago (one every 0.50 s, deviation 0.10 s)",
         f"  b       did not report its view; query it with --address {nobody}",
         "accused by:",
-        "  node-a  cannot reach it, since 1970-01-01 00:00:00, 4.0 s ago, phi 8.0",
+        "  node-a  cannot reach it, since 1970-01-01 00:00:00Z, 4.0 s ago, phi 8.0",
         "to be declared dead: 2 members must accuse it",
     ]
     assert node.requests == [cluster_pb2.ClusterServiceExplainMemberRequest(node_id="c")]
@@ -966,7 +966,15 @@ def test_status_fits_a_terminal_with_its_problems_first(node: FakeNode, cli: Cli
     named = sum(line.startswith("- Fault") for line in lines)
     assert named == count or f"- and {count - named} more" in lines
     assert re.findall(r"^(members|data|clients) ", "\n".join(lines), re.MULTILINE) == ["members", "data", "clients"]
-    assert "fingerprint" in cli("status", "--all", terminal=80).out
+    assert any(line.startswith("fingerprint") for line in lines)
+    assert "heartbeats" in cli("status", "--all", terminal=80).out
+
+
+@pytest.mark.parametrize(("tls", "shown"), [({"client": "off"}, ["without"]), ({"client": "on"}, ["with"]), ({}, [])])
+def test_status_claims_tls_only_for_a_client_port_that_has_it(node: FakeNode, cli: Cli, tls, shown) -> None:
+    response = cluster_pb2.ClusterServiceGetStatusResponse(tls=tls, certificate_expire_time={"seconds": 2**32})
+    node.answers[cluster_pb2.ClusterServiceGetStatusRequest] = response
+    assert re.findall(r"(with|without) TLS", cli("status", terminal=80).out) == shown
 
 
 def test_status_as_json_has_all_of_the_response(node: FakeNode, cli: Cli) -> None:

@@ -28,6 +28,8 @@ from tests.support.nodes import config, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 
+pytestmark = pytest.mark.real
+
 BLOCKING_FORMS = ["unary", "with_call", "future", "unary_stream", "stream_unary", "stream_future", "stream_stream"]
 ASYNC_FORMS = ["aio unary", "aio unary_stream", "aio stream_unary", "aio stream_stream", "aio write", "aio read_write"]
 
