@@ -13,14 +13,17 @@ from typing import TYPE_CHECKING, Any, cast
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import Command, SharedOptions, node_options
+from gossip_grpc.cli.base import DURATION, Command, SharedOptions, node_options
 from gossip_grpc.cli.progress import format_size
 from gossip_grpc.cli.show import format_count
 from gossip_grpc.cli.status_screen import print_screen
-from gossip_grpc.errors import GossipError, UnavailableError
+from gossip_grpc.errors import DeadlineError, GossipError, UnavailableError
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Status, StorageStatus, WorkFailures, ZoneStatus
+
+VOTE_POLL_INTERVAL = 0.1
+"""Seconds between the checks of `health --wait-for-vote`."""
 
 _FIXED_LIMITS = {
     "max_inbound_syncs": "concurrent syncs (fixed)",
@@ -96,9 +99,14 @@ def status(settings: SharedOptions, *, every: bool) -> None:
 
 
 @click.command(cls=Command)
+@click.option(
+    "--wait-for-vote",
+    type=DURATION,
+    help="Wait this long until the node is ready and its vote counts, so that another voter may be stopped.",
+)
 @node_options()
 @click.pass_obj
-def health(settings: SharedOptions) -> None:
+def health(settings: SharedOptions, wait_for_vote: float | None) -> None:
     """Check whether a node is ready: exit code 0 if it is, 3 if not.
 
     On its client port, a node is ready from its first sync until shutdown. The peer port always reports ready, so
@@ -109,7 +117,19 @@ def health(settings: SharedOptions) -> None:
     Examples:
       gossip-grpc health
       gossip-grpc health --address 127.0.0.1:7946
+      gossip-grpc health --wait-for-vote 2m
     """
+    deadline = time.monotonic() + (wait_for_vote or 0.0)
+    while True:
+        try:
+            return _check_health(settings, needs_vote=wait_for_vote is not None)
+        except (UnavailableError, DeadlineError):
+            if time.monotonic() + VOTE_POLL_INTERVAL >= deadline:
+                raise
+        time.sleep(VOTE_POLL_INTERVAL)
+
+
+def _check_health(settings: SharedOptions, *, needs_vote: bool) -> None:
     import grpc  # noqa: PLC0415 - see the docstring of base.py
 
     from gossip_grpc.client.transport.connections import (  # noqa: PLC0415 - as above
@@ -119,6 +139,7 @@ def health(settings: SharedOptions) -> None:
         check_addresses,
     )
     from gossip_grpc.client.transport.failures import error_of  # noqa: PLC0415 - as above
+    from gossip_grpc.common.responses import VOTE  # noqa: PLC0415 - as above
     from gossip_grpc.runtime.standard_services import health_pb2, health_pb2_grpc  # noqa: PLC0415 - as above
     from gossip_grpc.security import tls  # noqa: PLC0415 - as above
 
@@ -129,7 +150,9 @@ def health(settings: SharedOptions) -> None:
     with tls.connect(address, OPTIONS, security.load() if security else None) as channel:
         stub: Any = health_pb2_grpc.HealthStub(channel)  # its type stubs declare no methods
         try:
-            answer, call = stub.Check.with_call(health_pb2.HealthCheckRequest(), timeout=timeout)
+            answer, call = stub.Check.with_call(
+                health_pb2.HealthCheckRequest(), timeout=timeout, metadata=[(VOTE, "")] * needs_vote
+            )
         except grpc.RpcError as error:
             raise error_of(cast("grpc.Call", error), address=address, timeout=timeout) from error
     status = health_pb2.HealthCheckResponse.ServingStatus.Name(answer.status)
@@ -140,6 +163,16 @@ def health(settings: SharedOptions) -> None:
     if answer.status != health_pb2.HealthCheckResponse.SERVING and not disk_problem:
         why = _fetch_not_ready_reason(settings, address, timeout)
         raise UnavailableError(f"the node at {address} responds, but is not ready ({status}){why}", reason="NOT_READY")
+    if needs_vote and VOTE not in metadata:
+        raise click.UsageError(
+            f"{address} reports no vote; --wait-for-vote needs the client port of a node after 0.9.0"
+        )
+    if needs_vote and metadata[VOTE] != "counts":
+        raise UnavailableError(
+            f"the node at {address} is ready, but its vote does not count; it is a non-voter, or the voters have not "
+            "finished their change. `gossip-grpc status` names any that are missing",
+            reason="NOT_READY",
+        )
     sync_status, problem = metadata.get("gossip-sync-status"), metadata.get("gossip-sync-problem", "")
     majority_problem = metadata.get("gossip-majority-problem", "")
     if settings.json:
@@ -221,6 +254,7 @@ def _format_status(status: Status) -> dict[str, str]:
         **_format_unconfirmed(status),
         **({"deciding member": status.deciding_member} if status.deciding_member else {}),
         **({"conditions": "strict"} if status.has_strict_conditions else {}),
+        **({"linearizable": "yes"} if status.has_linearizable_conditions else {}),
         **({"failures": _format_failures(status.failures)} if status.failures else {}),
         "version": status.version,
         "uptime": show.format_duration(status.uptime_seconds),
@@ -260,7 +294,9 @@ def _summarize_status(status: Status) -> dict[str, str]:
     members = f"{status.members_alive:,} of {status.members:,} alive in cluster {status.cluster}"
     roles = [f"{len(status.voters):,} voting"] * bool(status.voters)
     roles += [f"{status.deciding_member} decides"] * bool(status.deciding_member)
-    roles += ["strict conditions"] * status.has_strict_conditions
+    roles += ["strict conditions"] * status.has_strict_conditions + [
+        "linearizable"
+    ] * status.has_linearizable_conditions
     reached = f"{sum(zone.is_reached for zone in status.zones)} of {len(status.zones)} reached"
     unreached = ", ".join(zone.zone or "(none)" for zone in status.zones if not zone.is_reached)
     unconfirmed = "; ".join(f"{place}: {text}" for place, text in _format_unconfirmed(status).items())

@@ -16,6 +16,7 @@ __all__ = [
     "MAX_SILENCE",
     "PREFER_IN_SYNC",
     "REASON",
+    "VOTE",
     "empty",
     "is_empty",
     "reading",
@@ -30,6 +31,9 @@ might otherwise mistake it for an event.
 
 PREFER_IN_SYNC = "gossip-prefer-in-sync"
 """Metadata key with which a client asks a partitioned node to end its streams. The value identifies the client."""
+
+VOTE = "gossip-vote"
+"""A health check with this metadata gets it back, as `counts` or `pending`: the state of the node's vote."""
 
 CLUSTER = "gossip-cluster"
 """Metadata key for the cluster name.

@@ -34,7 +34,7 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 from gossip_grpc.peers.last_writes import save_last_writes
 from gossip_grpc.runtime.process import EXIT_TIMEOUT, call_at_exit, current_process
 from gossip_grpc.runtime.tasks import run_at_exit
-from gossip_grpc.server.conditions.deciding import embedded_deadline
+from gossip_grpc.server.conditions.forwarding import embedded_deadline
 from gossip_grpc.server.session_waits import DEFAULT_WAIT_TIMEOUT
 from gossip_grpc.server.transport.listeners import Servicers
 from gossip_grpc.server.transport.statuses import STATUS

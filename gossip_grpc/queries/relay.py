@@ -8,6 +8,7 @@ here: a relay reports the members that it cannot serve, and the asking node call
 from __future__ import annotations
 
 import asyncio
+import random
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterable, Iterator
 from dataclasses import dataclass, field
@@ -15,6 +16,7 @@ from functools import partial
 from math import inf
 
 from gossip_grpc.common.queries import RemoteClock
+from gossip_grpc.core.relay_paths import plan_call, plan_tree
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.gen.gossip.v1.peer_pb2 import LinkFrame, LinkQuery, LinkRequest, QueryReport, QueryRoute
 from gossip_grpc.gen.gossip.v1.query_pb2 import Query, QueryAnswer
@@ -31,9 +33,6 @@ MERGE_DELAY, MAX_MERGED_BYTES = 0.05, 32 << 10
 
 MAX_RELAYED_QUERIES = 1_000
 """The most queries for whose answers a relay waits."""
-
-MAX_TREE_DEPTH = 12
-"""Members that are more links away are called directly."""
 
 CLOCK_INTERVAL = 120.0
 """Seconds between the clock readings that a node sends on each link."""
@@ -60,6 +59,7 @@ class QueryRelay:
         self._driver = driver
         self._responders = responders
         self._loop = asyncio.get_running_loop()
+        self._rng = random.Random()  # noqa: S311  only varies paths
         self._relayed: dict[str, _RelayedQuery] = {}
         driver.streams.on_query_frame = self._on_frame
         driver.background.run("running queries", self._send_clocks)
@@ -70,19 +70,15 @@ class QueryRelay:
         Returns the members that it was sent to.
         """
         membership = self._driver.engine.view.membership
-        rings = membership.monitors
         relays = filter(membership.directory.is_reachable, membership.directory.peers()) if relays is None else relays
-        usable = {name for name in relays if name in rings} - {query.asked_by}
-        neighbours: defaultdict[str, list[str]] = defaultdict(list)
-        for name in usable:
-            for monitor in usable.intersection(rings.monitors_of(name)):
-                neighbours[name].append(monitor)
-                neighbours[monitor].append(name)
-        level = {name: query.asked_by for name in usable if self._find_link(name)}
-        parents = dict(level)
-        for _ in range(MAX_TREE_DEPTH - 1):
-            level = {child: name for name in level for child in neighbours[name] if child not in parents}
-            parents |= level
+        return self._send_down_tree(query, addressed, plan_tree(membership, relays, self._find_link))
+
+    def send_call(self, query: Query, name: str) -> bool:
+        """Send the query that carries a call to a member. Returns whether it was sent."""
+        parents = plan_call(self._driver.engine.view.membership, name, self._find_link, self._rng)
+        return bool(self._send_down_tree(query, [name], parents))
+
+    def _send_down_tree(self, query: Query, addressed: Collection[str], parents: dict[str, str]) -> set[str]:
         subtrees: defaultdict[str, list[QueryRoute]] = defaultdict(list)
         for name, parent in reversed(parents.items()):
             if name in addressed or subtrees[name]:

@@ -38,7 +38,7 @@ async def relay_call(relay: QueryRelay, own_id: str, name: str, call: EncodedCal
     reports: asyncio.Queue[QueryReport] = asyncio.Queue()
     relay.own_queries[query.id] = reports.put_nowait
     try:
-        if not relay.send_query(query, [name], None):
+        if not relay.send_call(query, name):
             raise NotSentError("no link leads to the member")
         async with asyncio.timeout(seconds):
             report = await reports.get()

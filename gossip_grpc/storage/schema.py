@@ -143,6 +143,7 @@ class Head(NamedTuple):
         event_horizon: after a graceful shutdown, which writes may have been events (core/crdt/event_gaps.py).
         voters_milliseconds: the running time at which the stored voters were last current (voters.py); 0 for never.
         promise: the node's promise for `strict_conditions` (promises.py); empty without the setting.
+        held: the parts of that promise that release 0.9.0 does not know.
     """
 
     cluster: str
@@ -158,6 +159,7 @@ class Head(NamedTuple):
     event_horizon: str = ""
     voters_milliseconds: int = 0
     promise: str = ""
+    held: str = ""
 
 
 def create_tables(connection: sqlite3.Connection, head: Head) -> None:
@@ -321,7 +323,7 @@ def read_head(connection: sqlite3.Connection) -> Head:
         if name not in found and name in Head._field_defaults:
             continue  # older formats do not have it
         value = found.get(name)
-        if not isinstance(value, str if name in ("cluster", "node_id", "event_horizon", "promise") else int):
+        if not isinstance(value, str if name in ("cluster", "node_id", "event_horizon", "promise", "held") else int):
             raise ValueError(f"meta.{name} is {value!r}")
         facts[name] = value if isinstance(value, str) else unpack(value)
     head = Head(**facts)

@@ -3,30 +3,43 @@
 from __future__ import annotations
 
 from gossip_grpc.core.model.lamport import LamportClock
-from gossip_grpc.core.model.promise import Promise, SiteVoters, Vote, VoteRequest
+from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Vote, VoteRequest
+from gossip_grpc.core.model.records import Kind
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.wire.common import decode_origin, encode_origin, malformed_error
+from gossip_grpc.wire.digests import MAX_MESSAGE_BYTES
+from gossip_grpc.wire.records import decode_records, encode_records
 
 
 def encode_vote_request(request: VoteRequest) -> peer_pb2.VoteRequest:
     """Encode a request for a range."""
-    return peer_pb2.VoteRequest(floor=request.floor, ceiling=request.ceiling, voters=_encode_voters(request.voters))
+    return peer_pb2.VoteRequest(
+        floor=request.floor,
+        ceiling=request.ceiling,
+        voters=encode_site_voters(request.voters),
+        group=None if request.group is None else encode_group(request.group),
+        is_barrier=request.is_barrier,
+    )
 
 
 def decode_vote_request(message: peer_pb2.VoteRequest, unix_time: float) -> VoteRequest:
     """Validate and decode a request. Raises RemoteError if it is malformed, or its clock is impossibly far ahead."""
     _check_range(message, unix_time)
-    return VoteRequest(message.floor, message.ceiling, _decode_voters(message.voters))
+    group = _decode_checked_group(message.group, message.ceiling) if message.HasField("group") else None
+    return VoteRequest(
+        message.floor, message.ceiling, decode_site_voters(message.voters, unix_time), group, message.is_barrier
+    )
 
 
 def encode_vote(vote: Vote) -> peer_pb2.Vote:
     """Encode a voter's response."""
-    holder, floor, ceiling, voters = vote.promise
+    holder, floor, ceiling, voters, held, _ = vote.promise
     return peer_pb2.Vote(
         holder=None if holder is None else encode_origin(holder),
         floor=floor,
         ceiling=ceiling,
-        voters=_encode_voters(voters),
+        voters=encode_site_voters(voters),
+        held=encode_group(held) if vote.holds_groups else None,
         has_caught_up=vote.has_caught_up,
     )
 
@@ -35,22 +48,48 @@ def decode_vote(message: peer_pb2.Vote, unix_time: float) -> Vote:
     """Validate and decode a response, like `decode_vote_request`."""
     _check_range(message, unix_time)
     holder = decode_origin(message.holder, "vote.holder") if message.HasField("holder") else None
-    return Vote(Promise(holder, message.floor, message.ceiling, _decode_voters(message.voters)), message.has_caught_up)
+    voters, held = decode_site_voters(message.voters, unix_time), _decode_checked_group(message.held, message.ceiling)
+    return Vote(
+        Promise(holder, message.floor, message.ceiling, voters, held), message.has_caught_up, message.HasField("held")
+    )
+
+
+def encode_group(group: Group) -> peer_pb2.WriteGroup:
+    """Encode a group, which always fits into one chunk."""
+    (records,) = encode_records(group.records, 4 * MAX_MESSAGE_BYTES) if group.records else [None]
+    return peer_pb2.WriteGroup(position=group.position, records=records)
+
+
+def decode_group(message: peer_pb2.WriteGroup) -> Group:
+    """Decode a group. Raises RemoteError if it is malformed."""
+    records = decode_records(message.records, "group.records") if message.HasField("records") else []
+    if any(record.kind is not Kind.REGISTER or record.clock > message.position for record in records):
+        raise malformed_error("group.records", "writes of keys from before the group's position", "other records")
+    return Group(message.position, tuple(sorted(records, key=lambda record: record.sequence)))  # keeps batches together
+
+
+def _decode_checked_group(message: peer_pb2.WriteGroup, ceiling: int) -> Group:
+    if message.position > ceiling:
+        raise malformed_error("group.position", "at most the ceiling", str(message.position))
+    return decode_group(message)
 
 
 def _check_range(message: peer_pb2.VoteRequest | peer_pb2.Vote, unix_time: float) -> None:
-    LamportClock.check_plausible(max(message.ceiling, message.voters.clock), unix_time)
+    LamportClock.check_plausible(message.ceiling, unix_time)
     if message.floor > message.ceiling:
         raise malformed_error("vote.floor", "at most the ceiling", str(message.floor))
 
 
-def _encode_voters(voters: SiteVoters) -> peer_pb2.SiteVoters:
+def encode_site_voters(voters: SiteVoters) -> peer_pb2.SiteVoters:
+    """Encode a version of a site's voters."""
     return peer_pb2.SiteVoters(
         clock=voters.clock, current=map(encode_origin, voters.current), former=map(encode_origin, voters.former)
     )
 
 
-def _decode_voters(message: peer_pb2.SiteVoters) -> SiteVoters:
+def decode_site_voters(message: peer_pb2.SiteVoters, unix_time: float) -> SiteVoters:
+    """Validate and decode a version of a site's voters, like `decode_vote_request`."""
+    LamportClock.check_plausible(message.clock, unix_time)
     current, former = (
         tuple(sorted({decode_origin(origin, "vote.voters") for origin in origins}))
         for origins in (message.current, message.former)

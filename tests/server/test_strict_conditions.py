@@ -8,18 +8,20 @@ import pytest
 
 from gossip_grpc import ConditionFailedError, GossipError, Node, testing
 from gossip_grpc.core.conditions import handover
-from gossip_grpc.core.model.promise import Promise, SiteVoters, Vote, VoteRequest
-from gossip_grpc.core.model.records import Dot, Origin
+from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing, Vote, VoteRequest
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record
 from gossip_grpc.errors import ProtocolError, Reason
-from gossip_grpc.storage.promises import decode_promise, encode_promise
+from gossip_grpc.storage.promises import add_promise, read_promise, write_held_records
 from gossip_grpc.storage.schema import Head
 from gossip_grpc.wire.promises import decode_vote, decode_vote_request, encode_vote, encode_vote_request
-from tests.support.nodes import agree, config, wait_until
+from tests.support.nodes import agree, config, until, wait_until
 from tests.support.processes import DEADLINE
 
 STRICT = {"strict_conditions": "on"}
 A, B = Origin("a", 1), Origin("b", 2)
-PROMISE = Promise(A, 10, 20, SiteVoters(5, (A, B), (A,)))
+CONTENTS = ["tëxt\0", b"\xff", None, Lease("brief", 5_000, lifetime=2_000), "", Lease(b"", 6_000, lifetime=1)]
+GROUP = Group(15, tuple(Record(Kind.REGISTER, f"k{at}", B, at, 12, one) for at, one in enumerate(CONTENTS, 1)))
+PROMISE = Promise(A, 10, 20, SiteVoters(5, (A, B), (A,)), GROUP)
 
 
 async def find_problem(node, words):
@@ -71,6 +73,12 @@ async def test_a_promise_survives_a_restart_unless_an_older_release_has_run_sinc
     stored = config(data_dir=str(tmp_path), **STRICT)
     async with Node(stored) as node:
         await node.kv.create("login", "ann", timeout=DEADLINE)
+        async with Node(config("b", node, **STRICT)):
+            await until(
+                lambda: (
+                    len(node.engine.store.promise.voters.current) == 2 and not node.engine.store.promise.voters.former
+                )
+            )
         promise = node.engine.store.promise
     assert promise.holder.node_id == "a"
     async with Node(stored) as node:
@@ -82,22 +90,31 @@ async def test_a_promise_survives_a_restart_unless_an_older_release_has_run_sinc
         assert node.engine.store.promise.voters != promise.voters
 
 
-def test_a_backup_has_no_promise_and_a_damaged_one_is_an_error():
-    head = Head("default", "a", 1, running_milliseconds=7, promise=encode_promise(PROMISE, 7))
-    assert decode_promise(head) == PROMISE
-    assert decode_promise(head._replace(restored=True)) == Promise()
-    with pytest.raises(ValueError, match=r"meta\.promise"):
-        decode_promise(head._replace(promise="[7]"))
+def test_a_stored_promise_has_its_group_unless_it_is_a_backup_or_0_9_has_run_since():
+    promise = PROMISE._replace(standing=Standing.FOUNDER)
+    head, later = (add_promise(Head("default", "a", 1, running_milliseconds=time), promise) for time in (7, 8))
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE meta (name TEXT PRIMARY KEY, value)")
+        write_held_records(database, GROUP.records)
+        assert read_promise(database, head) == promise
+        assert read_promise(database, head._replace(restored=True)) == Promise()
+        assert read_promise(database, later._replace(held=head.held)) == Promise(*PROMISE[:4])
+        for damage in {"promise": "[7]"}, {"held": "{"}:
+            with pytest.raises(ValueError, match=r"meta\.promise"):
+                read_promise(database, head._replace(**damage))
 
 
 def test_requests_and_votes_keep_their_fields_on_the_wire():
-    request = VoteRequest(10, 20, PROMISE.voters)
-    assert decode_vote_request(encode_vote_request(request), time.time()) == request
-    for vote in Vote(PROMISE, has_caught_up=True), Vote(Promise(), has_caught_up=False):
+    for request in VoteRequest(10, 20, PROMISE.voters), VoteRequest(10, 20, PROMISE.voters, GROUP, is_barrier=True):
+        assert decode_vote_request(encode_vote_request(request), time.time()) == request
+    for vote in Vote(PROMISE, has_caught_up=True), Vote(Promise(), holds_groups=False):
         assert decode_vote(encode_vote(vote), time.time()) == vote
 
 
-@pytest.mark.parametrize(("floor", "ceiling"), [(20, 10), (10, 2**63 - 1)])
-def test_an_impossible_range_is_rejected(floor, ceiling):
+@pytest.mark.parametrize(
+    ("floor", "ceiling", "group"),
+    [(20, 10, None), (10, 2**63 - 1, None), (1, 2, GROUP), (1, 20, GROUP._replace(position=3))],
+)
+def test_an_impossible_range_or_group_is_rejected(floor, ceiling, group):
     with pytest.raises(ProtocolError):
-        decode_vote_request(encode_vote_request(VoteRequest(floor, ceiling, SiteVoters())), time.time())
+        decode_vote_request(encode_vote_request(VoteRequest(floor, ceiling, SiteVoters(), group)), time.time())

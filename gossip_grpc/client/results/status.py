@@ -238,8 +238,10 @@ class Status:
     deciding_member: str = ""
     """The member of the node's site that checks the conditions of writes. Empty from nodes up to 0.7.0."""
     has_strict_conditions: bool = False
-    """Whether all members of the node's site have the setting `strict_conditions`."""
+    """Whether all members of the node's site obey the setting `strict_conditions`."""
     tls: dict[str, str] = field(default_factory=dict)
     """For `peer`, `client` and `http`: `off`, `on`, `mutual` or `except-loopback`. Empty from nodes up to 0.9.0."""
     client_engine: str = ""
     """The gRPC implementation that serves the client port: `grpcio` or `nghttp2`. Empty from nodes up to 0.9.0."""
+    has_linearizable_conditions: bool = False
+    """Whether strict conditions also cover whole batches and failed conditions: no member of the site runs 0.9.0."""

@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from enum import Enum, auto
+from math import ceil, inf
 from typing import NamedTuple
 
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.model.limits import MAX_TTL
-from gossip_grpc.core.model.records import Dot, Kind, Record
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Record, Value
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.writing.writes import PutEntry, Writes
 from gossip_grpc.errors import LocalError
@@ -33,6 +36,21 @@ class Change(NamedTuple):
         """The keys whose current values the outcome depends on."""
         return [*(key for key, _ in self.conditions), *sorted(self.keeps_expiry)]
 
+    @property
+    def written_keys(self) -> list[str]:
+        """The keys of the puts and the deletes."""
+        return [*(put.key for put in self.puts), *self.deletes]
+
+    @property
+    def all_keys(self) -> list[str]:
+        """The keys that the change reads or writes."""
+        return [*self.read_keys, *self.written_keys]
+
+    @property
+    def applies_at_most_once(self) -> bool:
+        """Whether the change replaces a write that one of its conditions names, which can then never hold again."""
+        return not {key for key, dot in self.conditions if dot is not None}.isdisjoint(self.written_keys)
+
 
 class Conflict(NamedTuple):
     """A condition that has failed.
@@ -45,6 +63,60 @@ class Conflict(NamedTuple):
     key: str
     entry: Record | None
     last_writes: list[Record]
+
+
+class Outcome(Enum):
+    """How far a call has come at the deciding member."""
+
+    UNDECIDED = auto()
+    PENDING = auto()
+    CONFIRMED = auto()
+    UNKNOWN = auto()
+
+
+@dataclass(slots=True, eq=False)
+class Decision:
+    """One attempt of a call at the deciding member.
+
+    Attributes:
+        give_up_at: until when the call waits to be decided.
+        client: identifies a client that tries again after a conflict; otherwise empty.
+        on_records: is called when the records exist, before any other node gets them.
+        is_strict: whether a majority must choose the result.
+        records: none after a conflict, or if the change only deletes keys that have no value.
+        obstacle: why this node cannot decide yet. The call fails with it if its time runs out.
+        rejection: why a call that had been waiting for a group cannot be written.
+    """
+
+    change: Change
+    begun_at: float
+    give_up_at: float
+    client: str = ""
+    on_records: Callable[[list[Record]], object] = len
+    outcome: Outcome = Outcome.UNDECIDED
+    is_strict: bool = False
+    records: list[Record] = field(default_factory=list)
+    written_at: float = inf
+    conflict: Conflict | None = None
+    obstacle: LocalError | None = None
+    rejection: LocalError | None = None
+
+    @property
+    def is_conflict(self) -> bool:
+        """Whether a condition has failed."""
+        return self.conflict is not None
+
+    @property
+    def updated_key(self) -> str | None:
+        """The key of a read-modify-write whose client tries again after a conflict."""
+        conditions = self.change.conditions
+        return conditions[0][0] if self.client and len(conditions) == 1 and conditions[0][1] is not None else None
+
+    def set_records(self, records: list[Record]) -> None:
+        """Record what the change writes."""
+        self.records = records
+        if records:
+            self.on_records(records)
 
 
 def find_last_writes(store: Store, keys: Iterable[str]) -> list[Record]:
@@ -61,12 +133,10 @@ def find_conflict(store: Store, change: Change, now: float) -> Conflict | None:
     return None
 
 
-def find_hidden_key(store: Store, change: Change, now: float) -> str | None:
-    """Return a key that the change reads, and that has expired only according to the wall clock (crdt/leases.py)."""
-    for record in find_last_writes(store, change.read_keys):
-        if (store.timer_end(record) or now) > now and store.leases.has_expired(record, now):
-            return str(record.slot)
-    return None
+def list_hidden_records(store: Store, change: Change, now: float) -> list[Record]:
+    """Return the values that the change reads, and that have expired only by the wall clock (crdt/leases.py)."""
+    records = find_last_writes(store, change.read_keys)
+    return [one for one in records if (store.timer_end(one) or now) > now and store.leases.has_expired(one, now)]
 
 
 def write_change(store: Store, writes: Writes, change: Change, now: float) -> list[Record]:
@@ -79,6 +149,19 @@ def write_change(store: Store, writes: Writes, change: Change, now: float) -> li
     ttls = {key: max(at - store.unix_milliseconds(now), 1) for key, at in change.expiry_times}
     puts = [put._replace(ttl=min(ttls[put.key], MAX_TTL)) if put.key in ttls else put for put in puts]
     return writes.apply_batch(puts, change.deletes, now)
+
+
+def draft_change(
+    store: Store, writes: Writes, change: Change, earlier: Iterable[Record], now: float
+) -> dict[str, Value | Lease | None]:
+    """Like `write_change`, but only return the content for each key. `earlier` has the other records of its group."""
+    puts = [_keep_expiry(store, put, now) if put.key in change.keeps_expiry else put for put in change.puts]
+    contents = writes.draft_batch(puts, change.deletes, earlier, now)
+    for record in find_last_writes(store, change.keeps_expiry):
+        if isinstance(lease := contents[record.slot], Lease):  # a fast wall clock must not shorten the timer
+            left = ceil(1000 * ((store.timer_end(record) or now) - now))
+            contents[record.slot] = lease._replace(lifetime=max(lease.lifetime, left))
+    return contents
 
 
 def _keep_expiry(store: Store, put: PutEntry, now: float) -> PutEntry:

@@ -1,77 +1,49 @@
-"""Routes, decides and confirms the conditional writes of one node.
-
-A server or the simulator serves each call with these steps:
-
-    member = decider.route_call(change)               # if it is another node, forward the call there
-    while isinstance(result := engine.decide(change, now, ...), Wait):
-        sleep()                                       # until `DecisionProgress(None)`, or for `RETRY_BACKOFF`
-    if isinstance(result, DecidedWrite):              # otherwise it is a `Conflict`
-        commit()                                      # if that fails, the outcome is unknown
-        while (is_safe := engine.check_outcome(result, now)) is None:
-            sleep()                                   # until `DecisionProgress(result)`, or for `RETRY_BACKOFF`
-
-A rejection never has an effect. After one for which `may_retry` holds, the node that the client has called routes the
-call again. Nothing else is retried, so no change is applied twice.
-"""
+"""Routes and decides the conditional writes of one node. ../conditional_call.py takes each call through these steps."""
 
 from __future__ import annotations
 
+import random
+from collections.abc import Callable
 from math import inf
-from typing import NamedTuple
 
-from gossip_grpc.common.backoff import Backoff
-from gossip_grpc.core.conditions.changes import Change, Conflict, find_conflict, find_last_writes, write_change
+from gossip_grpc.core.conditions.changes import Change, Decision, Outcome, find_conflict, write_change
 from gossip_grpc.core.conditions.fitness import Fitness
+from gossip_grpc.core.conditions.groups import GroupBuilder
 from gossip_grpc.core.conditions.handover import Handover
 from gossip_grpc.core.conditions.promises import Promises
-from gossip_grpc.core.conditions.reservation import DecidedWrite, Reservation
+from gossip_grpc.core.conditions.proposer import Proposer
+from gossip_grpc.core.conditions.reservation import Reservation
 from gossip_grpc.core.conditions.site_voters import VoterRules
+from gossip_grpc.core.conditions.watchdog import Watchdog
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.failure_detection import FailureDetection
-from gossip_grpc.core.liveness.quorum import Quorum
 from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.deciding import DecidingOrder
 from gossip_grpc.core.members.membership import Membership
-from gossip_grpc.core.messages import Outbox
-from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_KEYS
-from gossip_grpc.core.model.promise import Promise, Vote, VoteRequest
+from gossip_grpc.core.messages import Call, CommitRequest, Outbox, Stage
+from gossip_grpc.core.model.loop_lag import LoopLagDetector
+from gossip_grpc.core.model.promise import Promise, SiteVoters, Vote, VoteRequest
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.node.write_order import WriteOrder
-from gossip_grpc.core.replica.compatibility import has_strict_conditions
-from gossip_grpc.core.replica.session import Session
+from gossip_grpc.core.replica.compatibility import has_strict_conditions, holds_groups, mark_groups
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.settings import EngineSettings
 from gossip_grpc.core.sync.scheduler import Scheduler
 from gossip_grpc.core.writing.writes import Writes
-from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
+from gossip_grpc.errors import LocalError, NotReadyError, Reason
 
-RETRY_BACKOFF = Backoff(0.01, 0.2)
-"""Seconds between two attempts of a call, while the deciding member changes, waits, or cannot be reached."""
-
-MAX_UNCONFIRMED_WRITES = 1_000
-"""The writes that may wait for the voters at a time. Further calls wait before they write."""
+MAX_WAITING_CALLS = 1_000
+"""The calls that may wait for a group at a time. Further ones wait for a place among them."""
 
 MAX_NAMED_MEMBERS = 5
 """The most members that an error names."""
 
-_RETRIED_REASONS = frozenset(
-    {
-        Reason.NOT_READY,
-        Reason.STOPPING,
-        Reason.DISK_FAILED,
-        Reason.CLOCK_WRONG,
-        Reason.FOREIGN_CLUSTER,
-        Reason.SESSION_LIMIT,
-        Reason.MEMBER_UNREACHABLE,
-        Reason.NO_MAJORITY,
-    }
-)
+MAX_VOTE_WAIT = 10.0
+"""Seconds for which the replacement of a voter is not in sync unless its vote counts. The site may lack a quorum."""
 
-
-class Wait(NamedTuple):
-    """The node cannot decide yet. If the call's time runs out first, it fails with `error`."""
-
-    error: ProtocolError
+MAX_OFFERS = 16
+"""The most peers whose voters a joining node keeps until it knows their sites."""
 
 
 class Decider:
@@ -80,6 +52,7 @@ class Decider:
     Attributes:
         deadline: when `update` must be called again, unless an input comes first.
         is_strict: whether this node has the setting `strict_conditions`.
+        is_disk_failing: tells whether the disk fails or hangs. The driver sets it.
     """
 
     def __init__(
@@ -87,7 +60,7 @@ class Decider:
         store: Store,
         membership: Membership,
         failure_detection: FailureDetection,
-        quorum: Quorum,
+        lag: LoopLagDetector,
         sync: SyncTracker,
         write_order: WriteOrder,
         lifecycle: Lifecycle,
@@ -95,179 +68,240 @@ class Decider:
         scheduler: Scheduler,
         outbox: Outbox,
         settings: EngineSettings,
-        now: float,
+        rng: random.Random,
     ) -> None:
         self.deadline = inf
         self.is_strict = has_strict_conditions(lifecycle.member)
-        self.order = DecidingOrder(store, membership)
-        self.handover = Handover(store, membership, self.order, scheduler, outbox)
+        self.is_disk_failing: Callable[[], bool] = lambda: False
+        self.order = order = DecidingOrder(store, membership)
+        self.handover = Handover(store, membership, order, scheduler, outbox)
         self.fitness = Fitness(
-            store,
-            self.order,
-            lifecycle,
-            sync,
-            failure_detection,
-            write_order,
-            writes,
-            self.handover,
-            settings,
-            now,
+            store, order, lifecycle, sync, failure_detection, write_order, writes, self.handover, settings, store.now
         )
-        self.rules = VoterRules(store, membership, quorum, sync)
-        self._promises = Promises(store, membership, scheduler)
-        self.reservation = Reservation(store, membership, scheduler, self.rules, self._promises, outbox)
+        self.rules = rules = VoterRules(store, membership, sync.quorum, sync, is_strict=self.is_strict)
+        self._promises = Promises(store, membership, scheduler, writes)
+        self._reservation = Reservation(store, membership, scheduler, rules, self._promises, outbox)
+        self.groups = GroupBuilder(store, writes, self.fitness, outbox, rng)
+        self.proposer = Proposer(store, rules, self._promises, self._reservation, self.groups, outbox)
+        self.watchdog = Watchdog(
+            membership, order, rules, failure_detection.accusations, lag, outbox, settings.detector.acceptable_pause
+        )
         self._store = store
         self._membership = membership
-        self._quorum = quorum
+        self._sync = sync
+        self._vote_due_at = inf if self.is_strict else -inf
+        self._quorum = sync.quorum
         self._lifecycle = lifecycle
         self._writes = writes
+        self._offered_voters: dict[str, SiteVoters] = {}
         self._revision = -1
         self._is_selected = False
-        if not self.is_strict:
-            store.promise = Promise()  # it would be outdated when the setting returns
+        self._knows_setting = self.is_strict  # whether any member has had it, which spares other sites all the rest
 
     @property
     def is_enforced(self) -> bool:
-        """Whether a majority confirms the writes that this node decides."""
-        return self.is_strict and self.rules.is_enforced
+        """Whether a majority chooses the writes that this node decides."""
+        return self._knows_setting and self.rules.view.is_enforced
 
     def update(self, now: float) -> None:
         """Follow the changes of the members, and continue the calls to the voters. Runs after every input."""
-        if self._revision == self._quorum.revision and not self.reservation.is_active and now < self.deadline:
-            return
+        if self._store.promise.standing and self.fitness.update_standing():
+            self._revision = -1
+        if self._revision != self._quorum.revision or self.proposer.is_active or now >= self.deadline:
+            self._advance(now)
+        if self._knows_setting:
+            self._promises.release_stored_group()
+
+    def _advance(self, now: float) -> None:
+        if now >= self.watchdog.deadline:
+            self.watchdog.check_silence(now)
+            self._lifecycle.update_derived_state(now)
         if self._revision != self._quorum.revision or now >= self.fitness.deadline:
             self._revision = self._quorum.revision
+            self._follow_setting(now)
             self.fitness.review_role(now)
-            self._lifecycle.update_derived_state(now)  # it may have renewed the member record
-            if self.is_strict or self._is_selected:
+            self._lifecycle.update_derived_state(now)  # the member record may be new
+            if self._knows_setting or self._is_selected:
                 self._is_selected = self.order.select_member() == self._store.origin.node_id
             if not self._is_selected:
                 self.handover.end_turn()
-        self.deadline = self.fitness.deadline
-        if self.is_strict and self._lifecycle.stage.ready:
+        self.deadline = min(self.fitness.deadline, self.watchdog.deadline)
+        if self._knows_setting and self._lifecycle.stage.ready:
             if (discovery_end := self.fitness.find_discovery_end()) > now:
                 self.deadline = min(self.deadline, discovery_end)
             is_fit = self._is_selected and discovery_end <= now and self.fitness.has_joined
-            self.reservation.advance(now, is_deciding=is_fit and self.is_enforced and self._may_vote())
-            self.deadline = min(self.deadline, self.reservation.deadline)
+            self.proposer.advance(now, is_deciding=is_fit and self.is_enforced and self.fitness.may_vote)
+            self.deadline = min(self.deadline, self.proposer.deadline)
+            if self._vote_due_at > -inf:
+                self._await_vote(now)
+
+    def _await_vote(self, now: float) -> None:
+        """Operators stop the next voter once a replacement is in sync, which is safe only if it can vote by then."""
+        rules, self._vote_due_at = self.rules, min(self._vote_due_at, now + MAX_VOTE_WAIT)
+        is_new = self._store.origin not in rules.voters.current and self._store.origin.node_id in rules.view.candidates
+        replaces = self._sync.awaits_vote or (
+            is_new and not set(rules.voters.current) <= set(rules.view.running.values())
+        )
+        self._sync.awaits_vote = replaces and now < self._vote_due_at and not rules.has_vote()
+        if self._sync.awaits_vote:
+            self.deadline = min(self.deadline, self._vote_due_at)
+        else:
+            self._vote_due_at = -inf
+        self._lifecycle.update_derived_state(now)
+
+    def _follow_setting(self, now: float) -> None:
+        """Learn the site's voters, and obey their setting even without having it."""
+        store, lifecycle = self._store, self._lifecycle
+        if lifecycle.stage is not Stage.READY:
+            return
+        for name, voters in self._offered_voters.items():
+            if name in store.members() and not self._membership.is_remote(name):
+                self._promises.learn_voters(voters)
+        self._offered_voters.clear()
+        members = map(member_of, store.members().values())
+        self._knows_setting = (
+            self._knows_setting or store.promise.voters.clock > 0 or any(map(has_strict_conditions, members))
+        )
+        self.order.skips_doubted = is_enforced = self.is_enforced
+        if not self.is_strict and not is_enforced:  # the promise would be outdated when the setting returns
+            store.save_promise(Promise(standing=store.promise.standing))
+        if not self.is_strict and holds_groups(lifecycle.member) != is_enforced:
+            lifecycle.announce_member(mark_groups(lifecycle.member, is_set=is_enforced), now)
 
     # At the node that the client has called
 
-    def route_call(self, change: Change | None = None) -> str:
-        """Return the deciding member for a change, or for one that may read any key.
+    def route_call(self, change: Change) -> str:
+        """Return the deciding member for a change.
 
         Raises:
             LocalError: the client should use another node.
         """
-        self.fitness.check_joined(needs_data=change is None or self._needs_cluster_data(change))
-        if self.is_enforced and (unreached := self.rules.list_unreached()):
-            raise _no_majority_error(f"this node does not reach {_join_names(unreached)}")
+        self.fitness.check_joined(needs_data=self._needs_cluster_data(change))
+        # The member records of a node with an old disk may predate the setting, so its own setting is enough.
+        if (self.is_strict or self.is_enforced) and (unreached := self.rules.list_unreached()):
+            raise _no_majority_error(f"this node does not reach {join_names(unreached)}")
         name = self.order.select_member()
         if name != self._store.origin.node_id:
             self._writes.check_writable()  # the response waits until this node has the write
         return name
 
+    def probe_member(self, name: str, now: float) -> None:
+        """Check on a member that has not responded to a forwarded call, if another one could safely take over."""
+        if self.is_enforced:
+            self.watchdog.probe_member(name, now)
+            self.deadline = min(self.deadline, self.watchdog.deadline)
+
     def _needs_cluster_data(self, change: Change) -> bool:
         """Whether a change needs voters, or reads a key. Any other is as safe as a plain put."""
-        return self.is_strict or bool(change.read_keys)
-
-    def add_seen_writes(self, session: Session, change: Change) -> Session:
-        """Extend the session of a forwarded call, since its client may have read what the deciding member lacks."""
-        seen = tuple(record.dot for record in find_last_writes(self._store, change.read_keys))
-        return session.merge(Session(dots=seen), exact=2 * MAX_ATOMIC_KEYS)
-
-    def may_retry(self, rejection: ProtocolError) -> bool:
-        """Whether another attempt at this node may get another result."""
-        return rejection.reason in _RETRIED_REASONS and self._writes.is_writable()
+        return bool(change.conditions or change.keeps_expiry) or self.is_strict or self.is_enforced
 
     # At the deciding member
 
-    def decide(
-        self, change: Change, now: float, give_up_at: float, deadline: float, *, is_disk_failing: bool
-    ) -> DecidedWrite | Conflict | Wait:
-        """Check the conditions and write the change, if this node is fit to (fitness.py).
-
-        Args:
-            change: the conditions and the writes.
-            now: the monotonic time.
-            give_up_at: until when the caller repeats the call after a `Wait`.
-            deadline: until when it waits for the outcome of a write.
-            is_disk_failing: whether the disk fails or hangs.
+    def decide(self, decision: Decision, now: float) -> None:
+        """Check the conditions and write the change, or queue it for the next group, or set its `obstacle`.
 
         Raises:
             LocalError: the call is rejected, and nothing was changed.
         """
-        own, fitness = self._store.origin.node_id, self.fitness
-        if self.route_call(change) == own:
-            fitness.resign_if_faulty(now, is_disk_failing=is_disk_failing)
-        self._writes.check_writable()
-        if (name := self.order.select_member()) != own:
-            raise NotReadyError(f"{own} takes {name} for the deciding member")
-        self._is_selected = True
-        if (wait := self._find_obstacle(change, now, give_up_at)) is not None:
-            return wait
-        fitness.check_clock(change, now)
-        if (conflict := find_conflict(self._store, change, now)) is not None:
-            return conflict
-        next_clock = self._store.clock.time + 1
-        records = write_change(self._store, self._writes, change, now)
-        write = DecidedWrite(records, records[0].clock if records else next_clock, now, deadline)
-        if self.is_enforced:
-            self.reservation.confirm_write(write)
-        return write
+        own, change = self._store.origin.node_id, decision.change
+        try:
+            if self.route_call(change) == own:
+                lacks_quorum = self._knows_setting and self.proposer.lacks_quorum(now)
+                self.fitness.resign_if_faulty(now, is_faulty=lacks_quorum or self.is_disk_failing())
+            self._writes.check_writable()
+            if (name := self.order.select_member()) != own:
+                raise NotReadyError(f"{own} takes {name} for the deciding member")
+            self._is_selected, decision.is_strict = True, self.is_enforced
+            decision.obstacle = self._find_obstacle(decision, now)
+            if decision.obstacle is not None:
+                self.groups.remove_call(decision)
+                return
+            self.fitness.check_clock(change, now)
+        except LocalError:
+            self.groups.remove_call(decision)  # or the update that follows this input could still propose it
+            raise
+        if decision.is_strict:
+            self.groups.waiting[decision], self.proposer.is_active = None, True
+            return
+        decision.conflict = find_conflict(self._store, change, now)
+        if decision.conflict is None:
+            decision.set_records(write_change(self._store, self._writes, change, now))
+        decision.outcome, decision.written_at = Outcome.CONFIRMED if decision.conflict else Outcome.PENDING, now
 
-    def _find_obstacle(self, change: Change, now: float, give_up_at: float) -> Wait | None:
-        own, is_enforced = self._store.origin.node_id, self.is_enforced
-        discovery_end = self.fitness.find_discovery_end() if self._needs_cluster_data(change) else -inf
+    def _find_obstacle(self, decision: Decision, now: float) -> LocalError | None:
+        own, waiting = self._store.origin.node_id, self.groups.waiting
+        discovery_end = self.fitness.find_discovery_end() if self._needs_cluster_data(decision.change) else -inf
         # Without the setting, a call that cannot wait that long is decided at once, as a single node always has.
-        if now < discovery_end and (is_enforced or discovery_end < give_up_at):
-            return Wait(NotReadyError(f"{own} has just started without data, and may still be found by its cluster"))
-        self.fitness.find_last_stall(now)
-        if name := self.handover.find_awaited_member(now, takes_over=not is_enforced):
-            return Wait(NotReadyError(f"{own} has not yet received the last writes of {name}"))
-        if not is_enforced:
-            return None
-        if not self._may_vote():
-            return Wait(_no_majority_error("this node has started a new cluster, and most of its seeds are missing"))
-        if len(self.reservation.unconfirmed) >= MAX_UNCONFIRMED_WRITES:
-            return Wait(NotReadyError(f"{MAX_UNCONFIRMED_WRITES:,} writes are waiting for the voters of {own}"))
-        if not self.reservation.try_reserve(now):
-            return Wait(_no_majority_error(f"{own} is waiting for {_join_names(self.reservation.list_missing())}"))
+        if now < discovery_end and (decision.is_strict or discovery_end < decision.give_up_at):
+            return NotReadyError(f"{own} has just started without data, and may still be found by its cluster")
+        self.fitness.require_handover_if_stalled(now)
+        if name := self.handover.find_awaited_member(now, takes_over=not decision.is_strict):
+            return NotReadyError(f"{own} has not yet received the last writes of {name}")
+        if decision.is_strict and not self.fitness.may_vote:
+            return _no_majority_error("this node has started a new cluster, and most of its seeds are missing")
+        if len(waiting) >= MAX_WAITING_CALLS and decision not in waiting:
+            return NotReadyError(f"{MAX_WAITING_CALLS:,} writes are waiting for the voters of {own}")
         return None
 
-    def check_outcome(self, write: DecidedWrite, now: float) -> bool | None:
-        """Return whether a committed write may be acknowledged, or None if that is not known yet.
+    def explain_wait(self, decision: Decision, now: float) -> LocalError:
+        """Return the error for a strict call whose time has run out before it had any effect."""
+        own = self._store.origin.node_id
+        if self.fitness.find_certain_expiry(decision.change, now) > now:
+            return NotReadyError(f"a key has expired by the clock of {own}, but its TTL has not certainly run out yet")
+        return _no_majority_error(f"{own} is waiting for {join_names(self.proposer.list_awaited_voters()) or 'them'}")
 
-        After False the outcome is unknown: the write has been made, but may lose against those of another member.
-        """
-        if write.is_confirmed and not write.votes and self.fitness.find_last_stall(now) > write.time:
-            if self.handover.find_awaited_member(now, takes_over=False):
-                return None if now < write.deadline else False
-            return self.order.select_member() == self._store.origin.node_id
-        return write.is_confirmed
+    def confirm_decision(self, decision: Decision, now: float) -> None:
+        """Confirm a write that needs no majority, unless this node has stalled since, and may have been replaced."""
+        self.fitness.require_handover_if_stalled(now)
+        if self.fitness.stalled_at <= decision.written_at:
+            decision.outcome = Outcome.CONFIRMED
+        elif not self.handover.find_awaited_member(now, takes_over=False):
+            has_role = self.order.select_member() == self._store.origin.node_id
+            decision.outcome = Outcome.CONFIRMED if has_role else Outcome.UNKNOWN
+
+    def on_vote(self, request: Call | CommitRequest, sender: Origin | None, vote: Vote | None, now: float) -> None:
+        """Handle the result of a push or a commit. `sender` is None after a failure."""
+        if sender is not None:
+            self.watchdog.record_response(sender.node_id)
+        self.proposer.is_active |= self._reservation.on_vote(request, sender, vote, now)
 
     def holds_up_leave(self) -> bool:
-        """Whether this node, which is leaving, is still needed to confirm writes or to change the voters."""
-        return self.is_strict and (bool(self.reservation.unconfirmed) or self.rules.is_needed_to_shrink())
+        """Whether this node, which is leaving, is still needed to finish a group or to change the voters.
 
-    # At a voter
+        A voter also waits until it has stored the group that it holds, because 0.9.0 would ignore that on its disk.
+        """
+        if not self.is_enforced:
+            return False
+        is_holding = bool(self._store.promise.held.records) and bool(self.rules.view.running)
+        return is_holding or bool(self.groups.proposed) or self.rules.is_needed_for_change()
+
+    # At any member of the site
+
+    @property
+    def wants_voters(self) -> bool:
+        """Whether this node may have missed a version of its site's voters."""
+        return (
+            self._knows_setting
+            and (not self.rules.voters.clock or self.rules.is_change_due())
+            and bool(self.rules.view.asked)
+        )
+
+    def offer_voters(self, peer: str, voters: SiteVoters) -> None:
+        """Take the voters that a peer has named in a round, if that peer turns out to be at this site."""
+        if voters > self.rules.voters and len(self._offered_voters) < MAX_OFFERS:
+            self._offered_voters[peer], self._revision = voters, -1
 
     def vote(self, sender: Origin, request: VoteRequest, now: float) -> Vote | None:
         """Handle a request of the deciding member. Returns None if this node does not vote."""
         if not (self.is_strict and self._lifecycle.stage.ready) or self._membership.is_remote(sender.node_id):
             return None
         self._promises.learn_voters(request.voters)
-        self.reservation.is_active = True  # the voters may have changed
-        return self._promises.vote(sender, request, now) if self._may_vote() else None
-
-    def _may_vote(self) -> bool:
-        """New nodes that cannot reach their seeds may start a cluster, but must not appoint its first voters."""
-        return bool(self.rules.voters.clock) or not (
-            self.fitness.started_empty and self._lifecycle.joining.has_started_without_seeds()
-        )
+        self.proposer.is_active |= self._is_selected or self._sync.awaits_vote  # both depend on the promise
+        return self._promises.vote(sender, request, now) if self.fitness.may_vote else None
 
 
-def _join_names(names: list[str]) -> str:
+def join_names(names: list[str]) -> str:
+    """List the first few members for a message."""
     return ", ".join(names[:MAX_NAMED_MEMBERS]) + ", ..." * (len(names) > MAX_NAMED_MEMBERS)
 
 

@@ -3,9 +3,10 @@
 | the member | passes the role on | until then, or if no member can take it |
 | --- | --- | --- |
 | is joining or leaving | (its leave record does) | rejects calls |
-| started empty, and has given up on its seeds | once it meets its cluster | rejects calls |
+| has never synced, in this run or an earlier one | once it meets its cluster | rejects calls |
 | started empty and alone, just now | once it meets its cluster | waits for the members whose seed it may be |
 | has a failing disk | at the next call | rejects calls |
+| gets no votes from a quorum | at the next call | waits |
 | has a wrong clock | at the next call | rejects calls that depend on an expiry time |
 | is a non-voter, and its site has a live voter | at once | decides |
 | has stalled, or has just taken the role | if it was accused meanwhile | waits for the handover (handover.py) |
@@ -19,17 +20,19 @@ from __future__ import annotations
 
 from math import inf
 
-from gossip_grpc.core.conditions.changes import Change, find_hidden_key
+from gossip_grpc.core.conditions.changes import Change, list_hidden_records
 from gossip_grpc.core.conditions.handover import Handover
+from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.failure_detection import FailureDetection
 from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.deciding import DecidingOrder
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
+from gossip_grpc.core.model.promise import Standing
 from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.node.write_order import WriteOrder
-from gossip_grpc.core.replica.compatibility import is_non_voter
+from gossip_grpc.core.replica.compatibility import has_strict_conditions, is_non_voter
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.settings import EngineSettings
 from gossip_grpc.core.writing.writes import Writes
@@ -41,6 +44,8 @@ RESIGN_INTERVAL = 10.0
 RECONNECT_SECONDS, DISCOVERY_ROUNDS = 1.5, 1.5
 """Members find a seed that has restarted within the backoff of their connection, plus this many gossip intervals."""
 
+RUN_ALONE_ADVICE = "To run this node alone, start it without `--join`"
+
 
 class Fitness:
     """Applies the table above to one node.
@@ -48,6 +53,7 @@ class Fitness:
     Attributes:
         deadline: when `review_role` must be called again, even if no member has changed.
         started_empty: whether the node started without any data of a cluster.
+        stalled_at: when this process last ended a stall.
     """
 
     def __init__(
@@ -64,7 +70,9 @@ class Fitness:
         now: float,
     ) -> None:
         self.deadline = inf
-        self.started_empty = not store.live_count and store.members().keys() <= {store.origin.node_id}
+        if not store.live_count and store.members().keys() <= {store.origin.node_id}:
+            store.promise = store.promise._replace(standing=Standing.UNSYNCED)
+        self.started_empty = store.promise.standing is Standing.UNSYNCED
         self._store = store
         self._order = order
         self._lifecycle = lifecycle
@@ -77,7 +85,27 @@ class Fitness:
             now + RECONNECT_SECONDS + DISCOVERY_ROUNDS * settings.gossip_interval if settings.may_be_seed else now
         )
         self._has_started_alone = False  # and so its member record is older than all others, whatever their age
-        self._resigned_at = self._stalled_at = -inf
+        self._resigned_at = self.stalled_at = -inf
+
+    def update_standing(self) -> bool:
+        """Record that this node has met its cluster, if it has. Returns whether that is news."""
+        promise, lifecycle = self._store.promise, self._lifecycle
+        if not self._sync.state.has_synced:
+            return False
+        is_founder = has_strict_conditions(lifecycle.member) and not promise.voters.clock
+        standing = Standing.FOUNDER if is_founder and self._lacks_seeds() else Standing.MEMBER
+        self._store.save_promise(promise._replace(standing=standing))
+        return standing is not promise.standing
+
+    def _lacks_seeds(self) -> bool:
+        """After a restart, the ready node that a founder meets may be just another founder."""
+        joining = self._lifecycle.joining
+        return joining.lacks_most_seeds() and not (joining.has_joined_cluster and self._lifecycle.former_run is None)
+
+    @property
+    def may_vote(self) -> bool:
+        """New nodes that cannot reach their seeds may start a cluster, but must not appoint its first voters."""
+        return self._store.promise.standing is Standing.MEMBER or bool(self._store.promise.voters.clock)
 
     def review_role(self, now: float) -> None:
         """Pass the role on for the causes that cannot wait for a call. Call this whenever the members have changed."""
@@ -91,6 +119,8 @@ class Fitness:
             self._has_started_alone = False
             self._handover.mark_stale()
             self._lifecycle.announce_again(now)
+        elif self._order.is_doubted(own.node_id):
+            self._lifecycle.announce_again(now)  # so that nodes which ignore the doubt agree on the order
         elif self.is_ahead_of_voters() and not self._resign(now):
             self.deadline = self._resigned_at + RESIGN_INTERVAL
 
@@ -107,9 +137,9 @@ class Fitness:
         """Whether this node's wall clock differs from those of most peers."""
         return abs(self._writes.clock_skew) > MAX_CLOCK_SKEW
 
-    def resign_if_faulty(self, now: float, *, is_disk_failing: bool) -> None:
-        """Pass the role on if this node's disk or clock is faulty. Call this at the deciding member, for each call."""
-        is_faulty = is_disk_failing or not self._writes.is_writable() or self.has_wrong_clock
+    def resign_if_faulty(self, now: float, *, is_faulty: bool) -> None:
+        """Pass the role on after a fault that the caller knows of, or another. Call this for each call to decide."""
+        is_faulty = is_faulty or not self._writes.is_writable() or self.has_wrong_clock
         if is_faulty and self._order.list_successors():
             self._resign(now)
 
@@ -135,7 +165,7 @@ class Fitness:
         if needs_data and not self.has_joined:
             raise NotReadyError(
                 f"the node {self._sync.state.problem}, so it cannot check conditions, and nothing was changed; ask "
-                "another node"
+                f"another node. {RUN_ALONE_ADVICE}"
             )
 
     def check_clock(self, change: Change, now: float) -> None:
@@ -146,8 +176,7 @@ class Fitness:
         Raises:
             NotReadyError: the outcome would depend on that clock.
         """
-        is_trusted = self._write_order.is_wall_clock_trusted and not self.has_wrong_clock
-        if not is_trusted and find_hidden_key(self._store, change, now) is not None:
+        if not self._is_clock_trusted and list_hidden_records(self._store, change, now):
             self._resign(now)
             raise NotReadyError(
                 f"the clock of {self._store.origin.node_id} differs from its peers' clocks, so it cannot tell whether "
@@ -155,14 +184,30 @@ class Fitness:
                 reason=Reason.CLOCK_WRONG,
             )
 
+    @property
+    def _is_clock_trusted(self) -> bool:
+        return self._write_order.is_wall_clock_trusted and not self.has_wrong_clock
+
+    def find_certain_expiry(self, change: Change, now: float) -> float:
+        """Return the time from which the expired keys that a change reads have expired by any tolerated clock.
+
+        A timer never ends early. But it stands still while its node is down, so the tolerated skew limits the wait.
+        """
+        store, ends = self._store, [-inf]
+        for record in list_hidden_records(store, change, now):
+            skew = MAX_CLOCK_SKEW if self._is_clock_trusted else inf
+            ends.append(
+                min(store.timer_end(record) or now, lease_of(record).expires_at / 1000 - store.wall_offset + skew)
+            )
+        return max(ends)
+
     def find_discovery_end(self) -> float:
         """Return the time until which this node may be the restarted seed of a cluster that has not found it yet."""
         return self._discovery_end if self._has_started_alone and len(self._store.members()) == 1 else -inf
 
-    def find_last_stall(self, now: float) -> float:
-        """Return when this process last ended a stall. A new one makes the node wait for a handover."""
+    def require_handover_if_stalled(self, now: float) -> None:
+        """Make the node wait for a handover if this process has stalled since the last call."""
         self._failure_detection.check_local_pause(now)
-        if self._failure_detection.stalled_at > self._stalled_at:
-            self._stalled_at = self._failure_detection.stalled_at
+        if self._failure_detection.stalled_at > self.stalled_at:
+            self.stalled_at = self._failure_detection.stalled_at
             self._handover.mark_stale()
-        return self._stalled_at

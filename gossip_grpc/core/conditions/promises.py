@@ -1,13 +1,14 @@
-"""A voter's side of `strict_conditions`: it promises each range of clock values to one member (reservation.py)."""
+"""A voter's side of `strict_conditions`: it promises ranges of the clock, and holds one group (proposer.py)."""
 
 from __future__ import annotations
 
 from gossip_grpc.core.members.membership import Membership
-from gossip_grpc.core.model.promise import Promise, SiteVoters, Vote, VoteRequest
+from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Vote, VoteRequest
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.catch_up import CatchUp
 from gossip_grpc.core.sync.scheduler import Scheduler
+from gossip_grpc.core.writing.writes import Writes
 
 
 def grant_range(promise: Promise, sender: Origin, request: VoteRequest) -> Promise:
@@ -22,29 +23,55 @@ def grant_range(promise: Promise, sender: Origin, request: VoteRequest) -> Promi
 class Promises:
     """The promise of one node, which its store persists."""
 
-    def __init__(self, store: Store, membership: Membership, scheduler: Scheduler) -> None:
+    def __init__(self, store: Store, membership: Membership, scheduler: Scheduler, writes: Writes) -> None:
         self._store = store
         self._membership = membership
         self._scheduler = scheduler
-        self._catch_up: tuple[Origin, SiteVoters, CatchUp] | None = None
+        self._writes = writes
+        self._catch_up: tuple[Origin, int, CatchUp] | None = None
+        if store.promise.holder == store.origin:
+            # The previous run may have sent groups that its disk lacks, so this run must begin above their range.
+            store.promise = store.promise._replace(holder=None)
 
     def learn_voters(self, voters: SiteVoters) -> None:
         """Keep the newer version of the voters."""
         if voters > self._store.promise.voters:
             self._store.save_promise(self._store.promise._replace(voters=voters))
 
-    def vote(self, sender: Origin, request: VoteRequest, now: float) -> Vote:
-        """Handle a request, after the records that came with it have been merged."""
-        self.learn_voters(request.voters)
-        promise = grant_range(self._store.promise, sender, request)
-        self._store.save_promise(promise)
-        is_asked = promise.holder == sender and promise.voters == request.voters and bool(promise.voters.former)
-        return Vote(promise, has_caught_up=is_asked and self._catch_up_with(sender, promise.voters, now))
+    def release_stored_group(self) -> None:
+        """Drop the held records once the store has them. The disk gets both changes with the same or a later commit."""
+        store, held = self._store, self._store.promise.held
+        if held.records and all(store.coverage.covers(record.origin, record.sequence) for record in held.records):
+            store.promise = store.promise._replace(held=Group(held.position))
+            store.changes.add(held.records[0].origin)
 
-    def _catch_up_with(self, holder: Origin, voters: SiteVoters, now: float) -> bool:
-        """Fetch the writes that the former voters have confirmed. The holder asks again until that is done."""
+    def vote(self, sender: Origin, request: VoteRequest, now: float) -> Vote:
+        """Handle a request, after the chosen records that came with it have been merged."""
+        self.learn_voters(request.voters)
+        promise, group = grant_range(self._store.promise, sender, request), request.group
+        has_caught_up = False
+        if promise.holder == sender and group is None:
+            # Release 0.9.0 cannot complete a group, but fetches what this node has stored.
+            self._writes.publish_records(promise.held.records, now)
+            promise = promise._replace(held=Group(max(promise.held.position, request.floor)))
+            is_changing = promise.voters == request.voters and bool(promise.voters.former)
+            has_caught_up = is_changing and self.catch_up_with(sender, promise.voters.clock, now)
+        elif group is not None and self.may_hold(promise, sender, group):
+            has_previous = not request.is_barrier or self.catch_up_with(sender, group.position, now)
+            promise = promise._replace(held=group) if has_previous else promise
+        self._store.save_promise(promise)
+        if promise.holder != sender or (group is not None and promise.held.position == group.position):
+            promise = promise._replace(held=Group(promise.held.position))  # the sender does not need the records
+        return Vote(promise, has_caught_up)
+
+    def may_hold(self, promise: Promise, sender: Origin, group: Group) -> bool:
+        """Whether a group is within its sender's range, and newer than the held one."""
+        return promise.covers(sender, group.position) and group.position > promise.held.position
+
+    def catch_up_with(self, holder: Origin, clock: int, now: float) -> bool:
+        """Fetch the writes that the holder had at a clock. The holder asks again until that is done."""
         if holder == self._store.origin:
             return True
-        if self._catch_up is None or self._catch_up[:2] != (holder, voters):
-            self._catch_up = holder, voters, CatchUp(self._scheduler, self._membership, holder)
+        if self._catch_up is None or self._catch_up[:2] != (holder, clock):
+            self._catch_up = holder, clock, CatchUp(self._scheduler, self._membership, holder)
         return self._catch_up[2].advance(now)

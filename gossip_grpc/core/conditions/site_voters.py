@@ -1,17 +1,11 @@
-"""Which members vote on a site's conditional writes with `strict_conditions`, and which of them form a quorum.
+"""Which members vote on a site's conditional writes with `strict_conditions`. quorums.py counts their votes.
 
 The site's voters follow the cluster's voters (liveness/quorum.py), but they are stored apart (`SiteVoters`). The
 cluster's voters only inform, so a member stops counting there as soon as it leaves, and keeps its vote when it loses
-its data. Either would let a majority miss a confirmed write.
+its data. Either would let a majority miss a chosen write.
 
-A *quorum* of a set of voters is one of these:
-
-- More than half of the set, each in the generation that the set names.
-- All of its members, in any generation. Any two quorums still overlap, and a site recovers by itself even if most of
-  its nodes have lost their data. A member is excused if it can never vote again: an operator has removed it, it has
-  moved to another site, or it runs without the setting.
-
-A site that has no voters yet needs all of its members, so that only one first version is written.
+A voter is *excused* if it can never vote again: an operator has removed it, it has moved to another site, or it runs
+without the setting. A voter that has merely stopped is not excused.
 """
 
 from __future__ import annotations
@@ -19,6 +13,7 @@ from __future__ import annotations
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
+from gossip_grpc.core.conditions import quorums
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.quorum import Quorum
 from gossip_grpc.core.liveness.reconfiguration import MIN_VOTERS
@@ -26,130 +21,126 @@ from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.membership import Membership, MemberState
 from gossip_grpc.core.model.promise import SiteVoters
 from gossip_grpc.core.model.records import Origin
-from gossip_grpc.core.replica.compatibility import has_strict_conditions
+from gossip_grpc.core.replica.compatibility import has_retired, has_strict_conditions, holds_groups, is_non_voter
 from gossip_grpc.core.replica.store import Store
 
 _GONE = (MemberState.DEAD, MemberState.LEFT)
 
 
-class _View(NamedTuple):
+class VoterView(NamedTuple):
+    """What follows from the members and the voters. Each vote needs it several times.
+
+    Attributes:
+        candidates: the members that should vote, whatever their setting.
+        asked: the members whose votes count, or may count in the next version.
+        running: the asked members that are neither dead nor have left, each with its generation.
+        excused, founders: as in `quorums.is_quorum`.
+        is_enforced: whether this node needs a majority for a conditional write.
+        has_old_voter: whether an asked member runs 0.9.0, and so cannot hold a group.
+    """
+
     candidates: list[str]
     asked: list[str]
     running: dict[str, Origin]
+    excused: set[str]
+    founders: set[str]
+    is_enforced: bool = False
+    has_old_voter: bool = False
 
 
 class VoterRules:
-    """One node's view of the voters of its site."""
+    """One node's view of the voters of its site. `is_strict` is the node's own setting."""
 
-    def __init__(self, store: Store, membership: Membership, quorum: Quorum, sync: SyncTracker) -> None:
+    def __init__(
+        self, store: Store, membership: Membership, quorum: Quorum, sync: SyncTracker, *, is_strict: bool
+    ) -> None:
         self._sync = sync
         self._store = store
         self._members = store.members()
         self._membership = membership
         self._quorum = quorum
+        self._is_strict = is_strict
         self._view_key = -1, SiteVoters()
-        self._view = _View([], [], {})
+        self._view = VoterView([], [], {}, set(), set())
+        self._is_change_due = False
 
     @property
     def voters(self) -> SiteVoters:
         """The newest version that this node knows."""
         return self._store.promise.voters
 
-    def _derive_view(self) -> _View:
-        """Return the lists that depend only on the members and the voters. Each vote needs them several times."""
+    @property
+    def view(self) -> VoterView:
+        """The current view. It is derived again only after a change."""
         if (key := (self._quorum.revision, self.voters)) != self._view_key:
-            candidates = self._select_candidates()
-            named = (name for name, _ in (*self.voters.current, *self.voters.former) if not self._is_excused(name))
-            asked = sorted({*named, *filter(self.is_strict, candidates)})
-            present = (name for name in asked if name in self._members and self._membership.status(name) not in _GONE)
-            self._view_key = key
-            self._view = _View(candidates, asked, {name: self._members[name].origin for name in present})
+            self._view_key, self._view = key, self._derive_view()
+            self._is_change_due = bool(self.voters.former) or self.select_voters(self._view.running) != key[1].current
         return self._view
 
-    def list_candidates(self) -> list[str]:
-        """Return the members that should vote, whatever their setting."""
-        return self._derive_view().candidates
-
-    def list_asked(self) -> list[str]:
-        """Return the members whose votes count, or may count in the next version."""
-        return self._derive_view().asked
-
-    def list_running(self) -> dict[str, Origin]:
-        """Return the asked members that are neither dead nor have left, each with its generation."""
-        return self._derive_view().running
+    def _derive_view(self) -> VoterView:
+        members, named = self._members, {name for name, _ in (*self.voters.current, *self.voters.former)}
+        candidates, excused = self._select_candidates(), set(filter(self._is_excused, named))
+        strict = set(filter(self.is_strict, candidates))
+        asked = sorted((named - excused) | strict)
+        listed = [name for name in asked if name in members]
+        lenient = sum(name not in strict and not self.has_left(name) for name in candidates)
+        if self._is_strict:  # the guarantee begins when the last candidate has the setting
+            is_enforced = bool(named) or not lenient
+        else:
+            is_enforced = len(named - excused) > lenient or (bool(strict) and not lenient)
+        return VoterView(
+            candidates,
+            asked,
+            {name: members[name].origin for name in listed if self._membership.status(name) not in _GONE},
+            excused,
+            strict | self.find_reaped_founders(),
+            is_enforced,
+            not all(holds_groups(member_of(members[name])) for name in listed),
+        )
 
     def _select_candidates(self) -> list[str]:
         """In a site without voters, such as a branch, all members vote.
 
         Those that are gone then count only up to `MIN_VOTERS`, because they may be workers that never return.
         """
-        site = [name for name in sorted(self._members) if not self._membership.is_remote(name)]
+        site = [name for name in self._list_site() if not has_retired(member_of(self._members[name]))]
         if names := [name for name in site if name in self._quorum.committed or self._is_voter_in_waiting(name)]:
             return names
         names = [name for name in site if self._membership.status(name) not in _GONE]
-        gone = [name for name, _ in self.voters.current if name in site and name not in names]
+        earlier = [name for name, _ in self.voters.current] or filter(self.is_strict, site)
+        gone = [name for name in earlier if name in site and name not in names]
         return names + gone[: max(MIN_VOTERS - len(names), 0)]
+
+    def _list_site(self) -> list[str]:
+        return [name for name in sorted(self._members) if not self._membership.is_remote(name)]
 
     def _is_voter_in_waiting(self, name: str) -> bool:
         """The cluster's voters cannot change while this site is offline, but the site's voters can."""
         return self._membership.status(name) is MemberState.ALIVE and self._quorum.may_vote(name)
 
-    def is_strict(self, name: str) -> bool:
-        """Whether a member has the setting."""
-        return name in self._members and has_strict_conditions(member_of(self._members[name]))
-
-    def list_lenient_members(self) -> list[str]:
-        """Return the site's members that lack the setting, if others have it."""
-        site = [name for name in sorted(self._members) if not (self._membership.is_remote(name) or self.has_left(name))]
-        lenient = [name for name in site if not self.is_strict(name)]
-        return lenient if len(lenient) < len(site) else []
-
-    def has_left(self, name: str) -> bool:
-        """Whether a member has left, or is leaving."""
-        return self._membership.status(name) is MemberState.LEFT
-
-    @property
-    def is_enforced(self) -> bool:
-        """Whether majorities confirm the site's writes. That begins when the last candidate has the setting."""
-        return bool(self.voters.clock) or all(
-            self.is_strict(one) or self.has_left(one) for one in self.list_candidates()
-        )
-
-    def is_quorum(self, origins: Collection[Origin]) -> bool:
-        """Whether these voters are a quorum of the current voters, and during a change also of the former ones."""
-        current, former = self.voters.current, self.voters.former
-        return self._is_quorum_of(current, origins) and (not former or self._is_quorum_of(former, origins))
-
-    def _is_quorum_of(self, voters: tuple[Origin, ...], origins: Collection[Origin]) -> bool:
-        if 2 * sum(origin in origins for origin in voters) > len(voters):
-            return True
-        needed = {name for name, _ in voters if not self._is_excused(name)} or {
-            name for name in self.list_candidates() if self.is_strict(name) and not self.has_left(name)
-        }
-        return bool(needed) and needed <= {origin.node_id for origin in origins}
+    def find_reaped_founders(self) -> set[str]:
+        """Return the members that this node has reaped in a minority, and that may know voters which it does not."""
+        return set() if self._quorum.is_reached or self.voters.clock else set(self._quorum.missing)
 
     def _is_excused(self, name: str) -> bool:
         if name not in self._members:
             return self._membership.is_removed(name)
         return self._membership.is_remote(name) or not self.is_strict(name)
 
-    def list_unreached(self) -> list[str]:
-        """Return the candidates that the failure detector doubts, if the others are no majority. Otherwise none."""
-        staying = [name for name in self.list_candidates() if not self.has_left(name)]
-        others = (name for name in staying if name != self._store.origin.node_id)
-        is_isolated, status = self._sync.state.is_isolated, self._membership.status
-        unreached = [name for name in others if is_isolated or status(name) is not MemberState.ALIVE]
-        return unreached if 2 * len(unreached) >= len(staying) else []
+    def is_strict(self, name: str) -> bool:
+        """Whether a member has the setting."""
+        return name in self._members and has_strict_conditions(member_of(self._members[name]))
 
-    def list_missing_voters(self) -> list[str]:
-        """Return the voters that are gone, if the others are no quorum. Otherwise none.
+    def has_left(self, name: str) -> bool:
+        """Whether a member has left, or is leaving."""
+        return self._membership.status(name) is MemberState.LEFT
 
-        This is only for reports, because a node may have missed the newest version of the voters.
-        """
-        running = self.list_running()
-        if self._store.origin not in self.voters.current or self.is_quorum(running.values()):
-            return []
-        return [name for name in self.list_asked() if name not in running]
+    def is_quorum(self, votes: Collection[Origin]) -> bool:
+        """Whether these members are a quorum of the newest voters."""
+        view = self.view
+        return quorums.is_quorum(self.voters, votes, view.excused, view.founders)
+
+    # Changes of the voters
 
     def select_voters(self, responders: Mapping[str, Origin]) -> tuple[Origin, ...]:
         """Return the voters that should follow the current ones, given the members that respond.
@@ -158,18 +149,72 @@ class VoterRules:
         """
         current = {origin.node_id: origin for origin in self.voters.current}
         origins = {**current, **{name: one for name, one in responders.items() if not self.has_left(name)}}
-        wanted = [origins[name] for name in self.list_candidates() if name in origins and self.is_strict(name)]
+        wanted = [origins[name] for name in self.view.candidates if name in origins and self.is_strict(name)]
         staying = [origin for origin in wanted if not self.has_left(origin.node_id)]
         selected = wanted if len(staying) // 2 == len(wanted) // 2 else staying
+        kept = [origins[name] for name in current if origins[name] not in selected and self.keeps_vote(name)]
+        selected += kept[: max(MIN_VOTERS - len(selected), 0)]
         has_majority = 2 * sum(responders.get(origin.node_id) == origin for origin in selected) > len(selected)
         return tuple(sorted(selected)) if has_majority else self.voters.current
 
+    def keeps_vote(self, name: str) -> bool:
+        """Whether a voter stays if fewer than `MIN_VOTERS` would remain. Only an operator's decision removes it."""
+        if name in self.view.excused or name not in self._members:
+            return name not in self.view.excused
+        member = member_of(self._members[name])
+        return not has_retired(member) and not (is_non_voter(member) and name not in self.view.candidates)
+
     def is_change_due(self) -> bool:
         """Whether the voters differ from those that the member list suggests, or a change is in progress."""
-        return bool(self.voters.former) or self.select_voters(self.list_running()) != self.voters.current
+        return self.view.is_enforced and self._is_change_due
 
-    def is_needed_to_shrink(self) -> bool:
-        """Whether the members that stay need the vote of this node, which is leaving, to drop it from the voters."""
-        running = self.list_running()
+    def is_needed_for_change(self) -> bool:
+        """Whether the members that stay need the vote of this node, which is leaving, to change the voters."""
+        running = self.view.running
         is_voter = self._store.origin in (*self.voters.current, *self.voters.former)
-        return is_voter and bool(running) and not self.is_quorum(running.values())
+        return is_voter and bool(running) and self.is_change_due() and not self.is_quorum(running.values())
+
+    # Reports
+
+    def list_unreached(self) -> list[str]:
+        """Return the members that the failure detector doubts, if the others are no majority. Otherwise none.
+
+        This node may have missed a change of the voters, so a majority of the candidates is enough too.
+        """
+        view, own = self.view, self._store.origin.node_id
+        is_isolated, status = self._sync.state.is_isolated, self._membership.status
+        names = {*view.asked, *view.founders, *(name for name in view.candidates if not self.has_left(name))}
+        absent = {name for name in names if name not in self._members or status(name) is not MemberState.ALIVE}
+        unreached = (names if is_isolated else absent) - {own}
+        if 2 * len(unreached) < len(names):
+            return []
+        reached = [origin for name, origin in view.running.items() if name not in unreached]
+        may_change = bool(self.voters.clock) and not is_isolated and self.is_change_due()
+        return [] if may_change or (view.is_enforced and self.is_quorum(reached)) else sorted(unreached)
+
+    def list_missing_voters(self) -> list[str]:
+        """Return the voters that are gone, if the others are no quorum. Otherwise none."""
+        view = self.view
+        if not view.is_enforced or self.is_quorum(view.running.values()):
+            return []
+        return sorted({*view.asked, *view.founders} - view.running.keys())
+
+    def list_lenient_members(self) -> list[str]:
+        """Return the site's members that would decide without a majority, if others have the setting."""
+        site = {name: member_of(self._members[name]) for name in self._list_site() if not self.has_left(name)}
+        lenient = [name for name, member in site.items() if not (has_strict_conditions(member) or holds_groups(member))]
+        return lenient if len(lenient) < len(site) else []
+
+    def list_old_members(self) -> list[str]:
+        """Return the site's members with the setting that run 0.9.0. A stopped one counts while it is a voter."""
+        site = (name for name in self._list_site() if name in self.view.asked or not self.has_left(name))
+        return [name for name in site if self.is_strict(name) and not holds_groups(member_of(self._members[name]))]
+
+    def has_vote(self) -> bool:
+        """Whether this node's vote counts in each majority that it takes part in, and no change is pending."""
+        own, quorum = self._store.origin, self._quorum
+        votes_in_cluster = own.node_id in quorum.committed and len(quorum.voters) == 1 and quorum.is_reached
+        if not (self._is_strict and self.view.is_enforced):
+            return votes_in_cluster
+        votes_in_site = own in self.voters.current and not self.is_change_due()
+        return votes_in_site and (votes_in_cluster or not quorum.may_vote(own.node_id))

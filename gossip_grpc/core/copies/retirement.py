@@ -17,6 +17,7 @@ from __future__ import annotations
 
 from gossip_grpc.core.copies.waits import Copy, CopyQuery, CopyWait, Durability, WantedCopies, list_all_writes
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.replica.compatibility import mark_retired
 from gossip_grpc.errors import NotReadyError, Reason
 
 FINAL_ROUND_TIMEOUT = 10.0
@@ -56,7 +57,13 @@ class Retirement:
         if copies is None and self.is_final and self._heirs.isdisjoint(self._engine.membership.directory.peers()):
             self.start_round(now, is_final=False)
             copies = self._wait.advance(now)
-        if copies is None or self.is_final:
+        if copies is None:
+            return None
+        if self.is_final and self._was_deciding:
+            self.start_round(now, is_final=True)
+            return self._wait.advance(now)
+        if self.is_final:
+            self._engine.lifecycle.member = mark_retired(self._engine.lifecycle.member)
             return copies
         if self._engine.writes.is_retiring:
             raise NotReadyError("another call is already handing over this node's data", reason=Reason.STOPPING)
@@ -72,6 +79,8 @@ class Retirement:
         self.set_final(is_final=is_final)
         self._round_end = now + FINAL_ROUND_TIMEOUT if is_final else float("inf")
         wanted = WantedCopies(durability=Durability.DISK if self._has_disk else Durability.UNSPECIFIED)
+        # A group of conditional writes that is in flight now enters the store later, and needs another round.
+        self._was_deciding = bool(self._engine.conditions.groups.proposed)
         writes = list_all_writes(self._engine, now)
         self._wait = CopyWait(self._engine, writes, wanted, self._deadline, has_disk=self._has_disk, is_handover=True)
 

@@ -102,6 +102,7 @@ class CallHandler:
         if reply.members and not reply.joins and (reply.agreed or reply.digest is not None):
             covered = self.store.coverage if reply.digest is None else reply.digest.coverage
             self.failure_detection.reaper.drop_reaped_by_peer(set(reply.members), covered)
+        self.conditions.offer_voters(sender.node_id, reply.site_voters)
         if not self.sync.state.has_majority:
             self.quorum.merge_voters(reply.voters)
             self.sync.size.on_pull_reply(reply)
@@ -118,7 +119,7 @@ class CallHandler:
         request = cast("PushRequest", call.request)
         name = sender.node_id
         self.departure.on_push_reply(call, name, reply, now)
-        self.conditions.reservation.on_vote(call, sender, reply.vote, now)
+        self.conditions.on_vote(call, sender, reply.vote, now)
         if request.delta is not None:
             self.scheduler.confirmations.record_coverage(name, request.delta.snapshot.coverage)
         if call.round is None:
@@ -135,7 +136,7 @@ class CallHandler:
             self.record_silence(call.peer, error, silence, now)
         self.inbound.abort_fetch(call)
         self.departure.on_call_failed(call)
-        self.conditions.reservation.on_vote(call, None, None, now)
+        self.conditions.on_vote(call, None, None, now)
         if not answered:
             self.membership.directory.record_failure(call.peer)
             self.contacts.probe_if_failing(call.peer, now)

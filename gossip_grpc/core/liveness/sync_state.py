@@ -9,6 +9,7 @@ The first row that applies is the node's `SyncStatus`:
 | `ISOLATED`    | has peers that have not left, and reaches none of them                                 |
 | `MINORITY`    | reaches at most half of the members that have not left, itself included                |
 | `CATCHING_UP` | has not synced since a partition or a stall, or has an overdue backlog (backlog.py)    |
+| `CATCHING_UP` | has just replaced a voter of `strict_conditions`, and its own vote does not count yet  |
 | `IN_SYNC`     | otherwise; also a deliberate single node, and one whose peers have all left gracefully |
 
 A member counts as reached while it is ALIVE, since its writes then arrive, directly or through other nodes. So does,
@@ -126,6 +127,7 @@ class SyncTracker:
 
     Attributes:
         state: the current state; the same object until something in it changes.
+        awaits_vote: whether the second row for `CATCHING_UP` applies (conditions/decider.py).
         last_contact: when the latest message from a member arrived.
         cluster_up_since: when this process first came in sync, or an earlier time from a peer; infinite until then.
     """
@@ -142,6 +144,7 @@ class SyncTracker:
     ) -> None:
         self.state = SyncState(SyncStatus.SYNCING, now)
         self.quorum = quorum
+        self.awaits_vote = False
         self.size = ClusterSize(store, membership, quorum, 2 * settings.isolation_timeout)
         self.backlog = Backlog(store, membership)
         self._store = store
@@ -258,4 +261,4 @@ class SyncTracker:
             return SyncStatus.ISOLATED if reachable == 1 else SyncStatus.MINORITY
         if members == 1:
             self._is_behind = False  # no peer is left to catch up with
-        return SyncStatus.CATCHING_UP if self._is_behind else SyncStatus.IN_SYNC
+        return SyncStatus.CATCHING_UP if self._is_behind or self.awaits_vote else SyncStatus.IN_SYNC

@@ -9,21 +9,29 @@ nor have left. Every node derives it from the member list, and the role passes o
   no gap below the record (conditions/handover.py).
 
 A member that is declared dead hands nothing over, and each side of a partition chooses its own. Only
-`strict_conditions` makes that safe (conditions/reservation.py).
+`strict_conditions` makes that safe (conditions/proposer.py). With that setting, a member also goes to the end of the
+line as soon as any node *doubts* it: by an accusation of its current record, even a withdrawn one.
 """
 
 from __future__ import annotations
 
-from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.crdt.members import accusation_of, member_of
 from gossip_grpc.core.members.membership import Membership, MemberState
+from gossip_grpc.core.members.status import incarnation_id
 from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.replica.compatibility import holds_groups
 from gossip_grpc.core.replica.store import Store
 
 
 class DecidingOrder:
-    """The order in which the members of the local site take the role."""
+    """The order in which the members of the local site take the role.
+
+    Attributes:
+        skips_doubted: whether doubts count.
+    """
 
     def __init__(self, store: Store, membership: Membership) -> None:
+        self.skips_doubted = False
         self._store = store
         self._membership = membership
 
@@ -34,8 +42,18 @@ class DecidingOrder:
 
     def select_member(self) -> str:
         """Return the node ID of the deciding member; empty if the site has no live member."""
-        present = (record for record in self.list_site_records() if not member_of(record).left)
+        present = [record for record in self.list_site_records() if not member_of(record).left]
+        if self.skips_doubted:
+            present = [record for record in present if not self.is_doubted(record.slot)] or present
         return min(map(self.rank, present), default=(0, ""))[1]
+
+    def is_doubted(self, name: str) -> bool:
+        """Whether a member is passed over until it writes its record again. Release 0.9.0 would never do that."""
+        if not (self.skips_doubted and (accusations := self._store.accusations(name))):
+            return False
+        record = self._store.members()[name]
+        doubted = (accusation_of(accusation)[:2] for accusation in accusations.values())
+        return holds_groups(member_of(record)) and incarnation_id(record) in doubted
 
     def list_successors(self) -> list[Record]:
         """Return the records of the other members that could take the role."""

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from enum import IntEnum
 from typing import NamedTuple
 
-from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.model.records import Origin, Record
+from gossip_grpc.core.model.version_vector import Coverage
 
 
 class SiteVoters(NamedTuple):
@@ -21,6 +23,26 @@ class SiteVoters(NamedTuple):
     former: tuple[Origin, ...] = ()
 
 
+class Group(NamedTuple):
+    """Conditional writes that were decided together.
+
+    Attributes:
+        position: the Lamport clock at which they were last proposed; 0 for no group.
+        records: the writes. A voter drops them once they are in its store.
+    """
+
+    position: int = 0
+    records: tuple[Record, ...] = ()
+
+
+class Standing(IntEnum):
+    """How well a node that started empty knows its cluster. Its own writes and its restarts change nothing."""
+
+    MEMBER = 0
+    FOUNDER = 1  # has synced only with other new nodes, and misses most of its seeds
+    UNSYNCED = 2
+
+
 class Promise(NamedTuple):
     """A voter's promise to confirm only one member's writes in a range of clock values.
 
@@ -29,20 +51,35 @@ class Promise(NamedTuple):
         floor: the first clock of the range. It stays the same for as long as the holder does.
         ceiling: the last clock of the range. It never decreases.
         voters: the newest version that the voter knows.
+        held: the last group that the voter has accepted.
+        standing: whether the node may decide and vote at all. It is stored, but not sent.
     """
 
     holder: Origin | None = None
     floor: int = 0
     ceiling: int = 0
     voters: SiteVoters = SiteVoters()
+    held: Group = Group()
+    standing: Standing = Standing.MEMBER
+
+    def covers(self, member: Origin, clock: int) -> bool:
+        """Whether a clock value is promised to a member."""
+        return self.holder == member and self.floor <= clock <= self.ceiling
 
 
 class VoteRequest(NamedTuple):
-    """Asks a voter to promise a range of clock values to the sender. Writes to confirm travel in the same push."""
+    """Asks a voter to promise a range of clock values to the sender. Chosen writes travel in the same push.
+
+    Attributes:
+        group: the group to hold, if it has a position. None from release 0.9.0.
+        is_barrier: whether the voter must first fetch all writes that the sender has stored.
+    """
 
     floor: int
     ceiling: int
     voters: SiteVoters
+    group: Group | None = None
+    is_barrier: bool = False
 
 
 class Vote(NamedTuple):
@@ -51,7 +88,15 @@ class Vote(NamedTuple):
     Attributes:
         promise: the voter's promise after the request. The request was granted if its sender is the holder.
         has_caught_up: whether the voter has all writes that the sender had when it asked with `promise.voters`.
+            It matters only if one of them runs 0.9.0.
+        holds_groups: False from release 0.9.0.
     """
 
     promise: Promise
     has_caught_up: bool = False
+    holds_groups: bool = True
+
+
+def list_group_origins(coverage: Coverage, member: Origin) -> list[Origin]:
+    """Return the recent origins under which a running member has written groups (conditions/groups.py)."""
+    return sorted(one for one in coverage.recent_origins() if one.node_id == member.node_id and one > member)

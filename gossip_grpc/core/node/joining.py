@@ -31,6 +31,7 @@ class JoinTracker:
 
     Attributes:
         rejection: the address that rejects this node, and the error. None if there is no rejection.
+        has_joined_cluster: whether the node had met a ready node when it became ready itself.
     """
 
     def __init__(self, membership: Membership, window: float, now: float, alone: BootstrapAlone = "on") -> None:
@@ -44,7 +45,7 @@ class JoinTracker:
         self._contacted: set[str] = set()  # addresses with a known result, including seeds
         self._waiting: set[str] = set()  # addresses of joining peers that last reported that they expect a cluster
         self._was_rejected = False
-        self._is_founder = True  # False once it has joined a running cluster, or has met most of its seeds
+        self.has_joined_cluster = False
         self._responding_seeds: set[str] = set()
         self._foreign_rejection: tuple[str, str] | None = None  # address and error of the latest one
 
@@ -68,12 +69,12 @@ class JoinTracker:
 
     def record_response(self, address: str) -> None:
         """A node of this cluster has responded at an address."""
-        if self._is_founder and address in self._membership.directory.seeds():
-            self._responding_seeds.add(address)
+        if address not in self._responding_seeds and address in (seeds := self._membership.directory.seeds()):
+            self._responding_seeds = {address, *self._responding_seeds.intersection(seeds)}
 
     def record_readiness(self) -> None:
         """The node has become ready."""
-        self._is_founder = not self._has_seen_cluster
+        self.has_joined_cluster = self._has_seen_cluster
 
     def record_peer_waiting(self, address: str, *, waits: bool) -> None:
         """Record whether another joining node expects an existing cluster."""
@@ -114,12 +115,10 @@ class JoinTracker:
         )
         return self._has_seen_cluster or self.rejection is not None or not has_tried_all_seeds
 
-    def has_started_without_seeds(self) -> bool:
-        """Whether this node has started a new cluster, and has since met at most half of its seeds, itself included."""
-        if self._is_founder:
-            missing = set(self._membership.directory.unreached_seeds()) - self._responding_seeds
-            self._is_founder = 2 * len(missing) > len(self._membership.directory.seeds())
-        return self._is_founder
+    def lacks_most_seeds(self) -> bool:
+        """Whether this node has met at most half of its seeds, itself included."""
+        missing = set(self._membership.directory.unreached_seeds()) - self._responding_seeds
+        return 2 * len(missing) > len(self._membership.directory.seeds())
 
     def is_sync_sufficient(self, *, joins: bool) -> bool:
         """Whether a completed sync with one peer makes this node ready.

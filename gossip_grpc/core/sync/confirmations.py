@@ -15,6 +15,7 @@ from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.members.membership import Membership, MemberState
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.promise import list_group_origins
 from gossip_grpc.core.model.records import SYSTEM_KINDS, Dot, Kind, Origin, Record
 from gossip_grpc.core.model.version_vector import MAX_RECENT_ORIGINS, Coverage
 from gossip_grpc.core.replica.store import Store
@@ -110,7 +111,7 @@ class Confirmations:
         store = self._store
         if name == store.origin.node_id or self._membership.status(name) is MemberState.LEFT:
             return
-        self.by_other_node.confirm([(store.origin, theirs.sequence(store.origin))])
+        self.by_other_node.confirm([(origin, theirs.sequence(origin)) for origin in self._list_own_origins()])
         if self.orphaned and all(theirs.sequence(origin) >= last for origin, last in self.orphaned.items()):
             self.by_other_node.confirm(self.orphaned.items())
             self.orphaned = {}
@@ -122,6 +123,10 @@ class Confirmations:
             self._agreed_version = store.version
         origins = self.list_site_origins(with_departed=True)
         self.by_other_site.confirm(_find_confirmed_end(store.coverage, theirs, one) for one in origins)
+
+    def _list_own_origins(self) -> list[Origin]:
+        store = self._store
+        return [store.origin, *(list_group_origins(store.coverage, store.origin) if store.promise.voters.clock else ())]
 
     def list_site_origins(self, *, with_departed: bool = False) -> list[Origin]:
         """The recent writers that are not known to be at another site, and optionally those that have left one."""
@@ -135,7 +140,7 @@ class Confirmations:
 
     def count_only_at_node(self, now: float, *, is_quick: bool = False) -> Unconfirmed:
         """Count this node's writes that no other member has confirmed."""
-        return self.by_other_node.count_unconfirmed([self._store.origin], now, is_quick=is_quick)
+        return self.by_other_node.count_unconfirmed(self._list_own_origins(), now, is_quick=is_quick)
 
     def record_departure(self, departed: Origin) -> None:
         """Record that a member's copies may be gone, unless an earlier run has found other copies since."""

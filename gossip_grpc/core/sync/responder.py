@@ -54,6 +54,8 @@ class RoundResponder:
         reply = PullReply(forgotten=forgotten, purged_up_to=purged_up_to, joins=not self._lifecycle.stage.ready)
         reply.has_unverified = bool(self._membership.unverified_members())
         self._size.describe_in_reply(reply, with_voters=request.wants_voters)
+        if request.wants_voters:
+            reply.site_voters = self._store.promise.voters
         may_have_old_disk = request.wants_voters and sender is not None and sender.generation > 0
         reply.members = tuple(self._store.members()) if forgotten or may_have_old_disk else ()
         if request.joining_zone is not None:

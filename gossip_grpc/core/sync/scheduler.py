@@ -58,6 +58,7 @@ from gossip_grpc.core.messages import (
     Stage,
 )
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
+from gossip_grpc.core.model.promise import list_group_origins
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.node.lifecycle import Lifecycle
@@ -440,6 +441,8 @@ class Scheduler:
         sequence = coverage.sequence(peer)
         if sequence:
             self._store.learn_context({peer: sequence})
+        if self._store.promise.voters.clock:
+            self._store.learn_context({one: coverage.sequence(one) for one in list_group_origins(coverage, peer)})
 
     def _record_replication(self, name: str, theirs: Coverage) -> None:
         store = self._store

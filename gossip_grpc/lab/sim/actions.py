@@ -23,6 +23,7 @@ from gossip_grpc.lab.sim.schedule import (
     CLIENT_VERBS,
     CONDITION_VERBS,
     COPY_VERBS,
+    LENIENT,
     NON_VOTER,
     SERIES_VERBS,
     SERVICE_VERBS,
@@ -265,6 +266,7 @@ class Simulation(World):
         host = self._create_host(spec, int(name.removeprefix(cluster)))
         host.seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts] or host.seeds
         host.is_voter &= NON_VOTER not in action.args
+        host.spec = replace(spec, strict=False) if LENIENT in action.args else spec
         self._start_host(host)
 
     def _on_leave(self, action: Action) -> None:

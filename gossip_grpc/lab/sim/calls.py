@@ -26,7 +26,7 @@ from gossip_grpc.lab.sim.carrier import SimulatedTransport
 from gossip_grpc.lab.sim.host import CONNECTION_COST, INPUT_COST, NO_DEADLINE, SimulatedHost
 from gossip_grpc.lab.sim.stats import KIND_COMPARE, KIND_FETCH, KIND_PROBE, KINDS, kind_of
 from gossip_grpc.lab.sim.trace import describe_message
-from gossip_grpc.peers.protocol import FETCH_TIMEOUT, FOREIGN_REASONS, Exchange, ProbeExchange
+from gossip_grpc.peers.protocol import FETCH_TIMEOUT, FOREIGN_REASONS, Exchange, ProbeExchange, needs_commit
 
 BLACKHOLE_TIMEOUT = LAN_TIMEOUTS.ack
 """Seconds for which calls keep using a blackholed connection."""
@@ -245,7 +245,7 @@ class SimulatedCalls(SimulatedTransport):
         if isinstance(found, ProbeExchange):
             self.events.at(flight.deadline, self._check_deadline, flight)
             self.start_call(target, engine, found, flight)
-        elif target.commits is not None and isinstance(found, peer_pb2.PushResponse) and found.HasField("vote"):
+        elif target.commits is not None and needs_commit(found):
             self._wait_at_target(flight, target, engine)
             target.commits.when_committed(partial(self._respond, flight, target, engine, found))
         elif target.commits is not None and (isinstance(found, Generator) or _has_digest(found)):

@@ -16,7 +16,8 @@ from time import process_time
 from gossip_grpc.lab.sim import faults
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.checkers import check_end, check_invariants
-from gossip_grpc.lab.sim.conditions.generate import generate_conditions, generate_strict_conditions
+from gossip_grpc.lab.sim.conditions.generate import generate_conditions
+from gossip_grpc.lab.sim.conditions.generate_strict import generate_strict_conditions
 from gossip_grpc.lab.sim.copies.generate import generate_copies
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor

@@ -31,7 +31,10 @@ from gossip_grpc.lab.sim.links import LinkQuality
 from gossip_grpc.lab.sim.sites.network import PathSpec, SiteSpec
 
 NON_VOTER = "non-voter"
-"""The last argument of a `join` whose node asks for no vote, and the option of a `site` whose nodes ask for none."""
+"""An argument of a `join` whose node asks for no vote, and the option of a `site` whose nodes ask for none."""
+
+LENIENT = "lenient"
+"""The last argument of a `join` whose node runs without its cluster's `strict_conditions`."""
 
 ANY = "any"
 """In place of a node name: a live node, chosen by the seed."""
@@ -63,7 +66,7 @@ SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
 COPY_VERBS = ("write", "wait-for-copies", "retire")
 """The actions of copies/workload.py."""
 
-CONDITION_VERBS = ("update", "create")
+CONDITION_VERBS = ("update", "update-if", "create", "remove", "transfer")
 """The actions of conditions/workload.py."""
 
 MAX_NODES = 100_000
@@ -720,7 +723,7 @@ def _read_restore(parser: _ScenarioParser) -> _Read:
 def _read_join(parser: _ScenarioParser) -> _Read:
     name = parser.take_new_node()
     seed = _read_seed(parser)
-    return (name,), (*seed, NON_VOTER) if parser.accept_keyword(NON_VOTER) else seed
+    return (name,), (*seed, *filter(parser.accept_keyword, (NON_VOTER, LENIENT)))
 
 
 def _read_restart(parser: _ScenarioParser) -> _Read:
@@ -732,7 +735,7 @@ def _read_seed(parser: _ScenarioParser) -> tuple[str, ...]:
 
 
 def _format_start(action: Action) -> tuple[str, ...]:
-    return *action.nodes, *(word if word == NON_VOTER else f"via {word}" for word in action.args)
+    return *action.nodes, *(word if word in (NON_VOTER, LENIENT) else f"via {word}" for word in action.args)
 
 
 def _read_cut(parser: _ScenarioParser) -> _Read:
@@ -864,8 +867,7 @@ _VERBS = {
     "retire": _ActionCodec(
         _node_value_reader("a timeout", spelling.read_duration), _write_valued(spelling.write_duration)
     ),
-    "update": _ActionCodec(_read_conditional, _write_conditional),
-    "create": _ActionCodec(_read_conditional, _write_conditional),
+    **dict.fromkeys(CONDITION_VERBS, _ActionCodec(_read_conditional, _write_conditional)),
     "agree": _ActionCodec(_read_agree, _write_valued(spelling.write_duration)),
     "check": _ActionCodec(_read_nothing, _write_nodes),
 }

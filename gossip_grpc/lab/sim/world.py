@@ -14,7 +14,7 @@ from typing import TYPE_CHECKING, Any
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange
-from gossip_grpc.core.messages import DecisionProgress, HostProbe, Notice, StepDown
+from gossip_grpc.core.messages import CommitRequest, DecisionProgress, HostProbe, Notice, StepDown
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
@@ -258,11 +258,13 @@ class World:
         for hook in self.after_input:
             hook(host)
 
-    def _dispatch_effect(self, host: SimulatedHost, engine: Engine, effect: Output) -> None:
+    def _dispatch_effect(self, host: SimulatedHost, engine: Engine, effect: Output) -> None:  # noqa: PLR0912  one for each effect
         if isinstance(effect, Exchange):
             self.exchanges.start_call(host, engine, effect)
         elif isinstance(effect, HostProbe):
             self.connections.probe_host(host, engine, effect)
+        elif isinstance(effect, CommitRequest):
+            host.when_committed(partial(self._report_commit, host, engine, effect))
         elif isinstance(effect, WriteFrames) and host.commits is not None:
             host.commits.send_on_link(effect, partial(self.connections.write, host))
         elif isinstance(effect, WriteFrames):
@@ -283,6 +285,14 @@ class World:
                 hook(host, effect)
         elif isinstance(effect, StepDown):
             self.events.at(self.now, self._step_down, host, engine)
+
+    def _report_commit(self, host: SimulatedHost, engine: Engine, request: CommitRequest, is_done: bool) -> None:
+        def report() -> None:
+            if host.engine is engine:
+                engine.on_commit(request, host.monotonic_time(self.now), is_done=is_done)
+                self.pump(host)
+
+        self.events.at(self.now, host.handle_input, self.events, report)
 
     def _on_timer(self, host: SimulatedHost, engine: Engine, due: float) -> None:
         if host.engine is engine and host.timer == due:

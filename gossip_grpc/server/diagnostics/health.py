@@ -9,7 +9,7 @@ from typing import Any, NamedTuple
 from grpc_health.v1 import health_pb2
 
 from gossip_grpc.common.client_names import CLIENT
-from gossip_grpc.common.responses import CLUSTER
+from gossip_grpc.common.responses import CLUSTER, VOTE
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import Stage
@@ -119,6 +119,8 @@ class HealthServicer:
             metadata |= {"gossip-sync-status": state.status.lower(), "gossip-sync-problem": state.problem}
             if problem := describe_lost_majority(node.engine):
                 metadata["gossip-majority-problem"] = problem
+            if VOTE in dict(context.invocation_metadata() or ()):
+                metadata[VOTE] = "counts" if node.engine.conditions.rules.has_vote() else "pending"
             if node.disk.problem and node.engine.ready and not self._has_ended:
                 metadata["gossip-disk-problem"] = DISK_PROBLEM  # the cause may name a path
                 if not request.service and _may_be_client_library(context):

@@ -123,10 +123,17 @@ class HistoryRecorder:
             value = None if (content := value_of(old)) is None else encode_value(content).SerializeToString()
             displaced = is_displaced(old, new, self._node_id, unix_time)
             journal.append(Row(old.slot, _rank(old), now, displaced, None, version, value))
-        if new is not None and (author := self._encode_author()):
+        if new is not None and new.origin == self._store.origin and (author := self._encode_author()):
             journal.append(Row(new.slot, _rank(new), now, author=author))
         elif old is None and record.content is None and record.clock > journal.start * 1e6:
             journal.append(Row(record.slot, _rank(record), now))  # so that an undo can report the missing value
+
+    def record_author(self, records: Iterable[Record], author: Author) -> None:
+        """Name the author of strict conditional writes, which enter the store only later, if at all."""
+        if (journal := self._node.journal) is not None and (encoded := author.SerializeToString()):
+            for record in records:
+                if self._is_kept(record.slot):
+                    journal.append(Row(record.slot, _rank(record), time.time(), author=encoded))
 
     def _is_kept(self, key: str) -> bool:
         return key.startswith(self._prefixes) and not key.startswith(RESERVED_PREFIX)

@@ -32,6 +32,7 @@ from gossip_grpc.peers.pings import ping, ping_timeout
 from gossip_grpc.platforms.process_data import resident_bytes
 from gossip_grpc.server.copies.unconfirmed import encode_unconfirmed
 from gossip_grpc.server.diagnostics import diagnosis
+from gossip_grpc.server.diagnostics.conditions import has_linearizable_conditions
 from gossip_grpc.server.diagnostics.health import count_members, health_of
 from gossip_grpc.server.diagnostics.majority import describe_majority_problem
 from gossip_grpc.server.diagnostics.problems import list_problems
@@ -94,6 +95,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             only_at_site=encode_unconfirmed(node.unconfirmed.count_only_at_site()),
             deciding_member=engine.conditions.order.select_member() if engine.ready else "",
             has_strict_conditions=engine.conditions.is_enforced and not engine.conditions.rules.list_lenient_members(),
+            has_linearizable_conditions=has_linearizable_conditions(engine),
             absent_members=engine.list_absent_members(),
             majority_problem=describe_majority_problem(engine),
             clock=store.clock.time,

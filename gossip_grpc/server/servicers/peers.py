@@ -13,7 +13,7 @@ from google.protobuf.message import Message
 
 from gossip_grpc.gen.gossip.v1 import peer_pb2, peer_pb2_grpc
 from gossip_grpc.peers.driver import Driver
-from gossip_grpc.peers.protocol import ProbeExchange
+from gossip_grpc.peers.protocol import ProbeExchange, needs_commit
 from gossip_grpc.queries.asking import NodeQueries
 from gossip_grpc.security import ReloadingCredentials, tls
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
@@ -41,7 +41,7 @@ class PeerServicer(peer_pb2_grpc.PeerServiceServicer):
         driver.check_disk_backlog()
         response = driver.step(partial(driver.protocol.handle_push, request))
         self._count_site_traffic(request.sender, request, response)
-        if response.HasField("vote"):
+        if needs_commit(response):
             await driver.wait_all_durable()
         elif response.HasField("digest"):
             await driver.wait_own_writes_durable()

@@ -1290,8 +1290,10 @@ type ClusterServiceGetStatusResponse struct {
 	// The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins, and
 	// from release 0.7.0 and older ones.
 	DecidingMember string `protobuf:"bytes,82,opt,name=deciding_member,json=decidingMember,proto3" json:"deciding_member,omitempty"`
-	// Whether a majority confirms the conditional writes of this node's site: all its members have `strict_conditions`.
+	// Whether a majority confirms the conditional writes of this node's site: all its members obey `strict_conditions`.
 	HasStrictConditions bool `protobuf:"varint,83,opt,name=has_strict_conditions,json=hasStrictConditions,proto3" json:"has_strict_conditions,omitempty"`
+	// Whether those writes are also linearizable, whole batches and failed conditions included: no member runs 0.9.0.
+	HasLinearizableConditions bool `protobuf:"varint,84,opt,name=has_linearizable_conditions,json=hasLinearizableConditions,proto3" json:"has_linearizable_conditions,omitempty"`
 	// The TLS of the listeners `peer`, `client` and, if the node has one, `http`: `off`, `on`, `mutual` (callers need a
 	// certificate) or `except-loopback`. Empty from nodes up to 0.9.0.
 	Tls map[string]string `protobuf:"bytes,100,rep,name=tls,proto3" json:"tls,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
@@ -1635,6 +1637,13 @@ func (x *ClusterServiceGetStatusResponse) GetDecidingMember() string {
 func (x *ClusterServiceGetStatusResponse) GetHasStrictConditions() bool {
 	if x != nil {
 		return x.HasStrictConditions
+	}
+	return false
+}
+
+func (x *ClusterServiceGetStatusResponse) GetHasLinearizableConditions() bool {
+	if x != nil {
+		return x.HasLinearizableConditions
 	}
 	return false
 }
@@ -3860,7 +3869,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\xaf\x10\n" +
+	"\x1eClusterServiceGetStatusRequest\"\xef\x10\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3912,7 +3921,8 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\fonly_at_site\x18Q \x01(\v2\x1c.gossip.v1.UnconfirmedWritesR\n" +
 	"onlyAtSite\x12'\n" +
 	"\x0fdeciding_member\x18R \x01(\tR\x0edecidingMember\x122\n" +
-	"\x15has_strict_conditions\x18S \x01(\bR\x13hasStrictConditions\x12E\n" +
+	"\x15has_strict_conditions\x18S \x01(\bR\x13hasStrictConditions\x12>\n" +
+	"\x1bhas_linearizable_conditions\x18T \x01(\bR\x19hasLinearizableConditions\x12E\n" +
 	"\x03tls\x18d \x03(\v23.gossip.v1.ClusterServiceGetStatusResponse.TlsEntryR\x03tls\x12#\n" +
 	"\rclient_engine\x18n \x01(\tR\fclientEngine\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +

@@ -1303,13 +1303,21 @@ class VoteRequest(google.protobuf.message.Message):
     FLOOR_FIELD_NUMBER: builtins.int
     CEILING_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
+    GROUP_FIELD_NUMBER: builtins.int
+    IS_BARRIER_FIELD_NUMBER: builtins.int
     floor: builtins.int
     """The first clock of the range."""
     ceiling: builtins.int
     """The last clock of the range."""
+    is_barrier: builtins.bool
+    """Whether the voter must fetch all writes that the sender has stored before it holds the group."""
     @property
     def voters(self) -> global___SiteVoters:
         """The newest voters that the sender knows."""
+
+    @property
+    def group(self) -> global___WriteGroup:
+        """The group to hold, unless its position is 0. Absent from release 0.9.0, which sends its writes to be stored at once."""
 
     def __init__(
         self,
@@ -1317,11 +1325,38 @@ class VoteRequest(google.protobuf.message.Message):
         floor: builtins.int = ...,
         ceiling: builtins.int = ...,
         voters: global___SiteVoters | None = ...,
+        group: global___WriteGroup | None = ...,
+        is_barrier: builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["voters", b"voters"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ceiling", b"ceiling", "floor", b"floor", "voters", b"voters"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["group", b"group", "voters", b"voters"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ceiling", b"ceiling", "floor", b"floor", "group", b"group", "is_barrier", b"is_barrier", "voters", b"voters"]) -> None: ...
 
 global___VoteRequest = VoteRequest
+
+@typing.final
+class WriteGroup(google.protobuf.message.Message):
+    """Conditional writes that were decided together. They enter no store until a majority of the voters holds them."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    POSITION_FIELD_NUMBER: builtins.int
+    RECORDS_FIELD_NUMBER: builtins.int
+    position: builtins.int
+    """The Lamport clock at which they were last proposed; 0 for no group."""
+    @property
+    def records(self) -> global___Delta:
+        """The writes. Absent if there are none, or if the receiver has them or can fetch them."""
+
+    def __init__(
+        self,
+        *,
+        position: builtins.int = ...,
+        records: global___Delta | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["records", b"records"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["position", b"position", "records", b"records"]) -> None: ...
+
+global___WriteGroup = WriteGroup
 
 @typing.final
 class Vote(google.protobuf.message.Message):
@@ -1334,6 +1369,7 @@ class Vote(google.protobuf.message.Message):
     CEILING_FIELD_NUMBER: builtins.int
     VOTERS_FIELD_NUMBER: builtins.int
     HAS_CAUGHT_UP_FIELD_NUMBER: builtins.int
+    HELD_FIELD_NUMBER: builtins.int
     floor: builtins.int
     """The first clock of the promised range. It changes only with the holder."""
     ceiling: builtins.int
@@ -1348,6 +1384,10 @@ class Vote(google.protobuf.message.Message):
     def voters(self) -> global___SiteVoters:
         """The newest voters that the responder knows."""
 
+    @property
+    def held(self) -> global___WriteGroup:
+        """The last group that the responder has accepted. Absent from release 0.9.0."""
+
     def __init__(
         self,
         *,
@@ -1356,9 +1396,10 @@ class Vote(google.protobuf.message.Message):
         ceiling: builtins.int = ...,
         voters: global___SiteVoters | None = ...,
         has_caught_up: builtins.bool = ...,
+        held: global___WriteGroup | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["holder", b"holder", "voters", b"voters"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ceiling", b"ceiling", "floor", b"floor", "has_caught_up", b"has_caught_up", "holder", b"holder", "voters", b"voters"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["held", b"held", "holder", b"holder", "voters", b"voters"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["ceiling", b"ceiling", "floor", b"floor", "has_caught_up", b"has_caught_up", "held", b"held", "holder", b"holder", "voters", b"voters"]) -> None: ...
 
 global___Vote = Vote
 
@@ -1505,6 +1546,7 @@ class PullResponse(google.protobuf.message.Message):
     VOTERS_FIELD_NUMBER: builtins.int
     BASELINE_FIELD_NUMBER: builtins.int
     SITE_MEMBERS_FIELD_NUMBER: builtins.int
+    SITE_VOTERS_FIELD_NUMBER: builtins.int
     agreed: builtins.bool
     """Comparison: whether both hashes are equal."""
     forgotten: builtins.bool
@@ -1567,6 +1609,10 @@ class PullResponse(google.protobuf.message.Message):
         The caller fetches the data from one of them.
         """
 
+    @property
+    def site_voters(self) -> global___SiteVoters:
+        """With `wants_voters`: the voters of the responder's site for `strict_conditions`, if it knows any."""
+
     def __init__(
         self,
         *,
@@ -1586,9 +1632,10 @@ class PullResponse(google.protobuf.message.Message):
         voters: collections.abc.Iterable[global___VoterSet] | None = ...,
         baseline: global___VoterSet | None = ...,
         site_members: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        site_voters: global___SiteVoters | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["baseline", b"baseline", "delta", b"delta", "digest", b"digest", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "baseline", b"baseline", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "site_members", b"site_members", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["baseline", b"baseline", "delta", b"delta", "digest", b"digest", "sender", b"sender", "site_voters", b"site_voters"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "baseline", b"baseline", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "site_members", b"site_members", "site_voters", b"site_voters", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
 
 global___PullResponse = PullResponse
 
@@ -2354,6 +2401,9 @@ class DecideRequest(google.protobuf.message.Message):
     SENDER_FIELD_NUMBER: builtins.int
     REQUEST_FIELD_NUMBER: builtins.int
     AUTHOR_FIELD_NUMBER: builtins.int
+    CONNECTION_FIELD_NUMBER: builtins.int
+    connection: builtins.str
+    """With `strict_conditions`: the client's connection at the sender, so that the writers of one key can take turns."""
     @property
     def sender(self) -> global___Sender:
         """The node that the client has called."""
@@ -2372,9 +2422,10 @@ class DecideRequest(google.protobuf.message.Message):
         sender: global___Sender | None = ...,
         request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest | None = ...,
         author: gossip_grpc.gen.gossip.v1.history_pb2.Author | None = ...,
+        connection: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["author", b"author", "request", b"request", "sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["author", b"author", "request", b"request", "sender", b"sender"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["author", b"author", "connection", b"connection", "request", b"request", "sender", b"sender"]) -> None: ...
 
 global___DecideRequest = DecideRequest
 

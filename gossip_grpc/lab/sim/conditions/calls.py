@@ -1,27 +1,34 @@
-"""One conditional write on its way through a simulated cluster. It takes the place of server/conditions/.
-
-Like the server, it only waits and forwards, and leaves every decision to core/conditions/decider.py.
-"""
+"""Carries out the steps of core/conditional_call.py in a simulated cluster, as server/conditions/ does in a node."""
 
 from __future__ import annotations
 
 from collections.abc import Callable
 from functools import partial
 from itertools import pairwise
-from typing import Any, TypeAlias
+from typing import Any, NamedTuple, TypeAlias, cast
 
-from gossip_grpc.core.conditions.changes import Change, Conflict
-from gossip_grpc.core.conditions.decider import RETRY_BACKOFF, Wait
-from gossip_grpc.core.conditions.reservation import DecidedWrite
+from gossip_grpc.core import relay_paths
+from gossip_grpc.core.conditional_call import (
+    Commit,
+    ConditionalCall,
+    Forward,
+    Input,
+    RemoteDecision,
+    Result,
+    Sleep,
+    Steps,
+    UnsentError,
+    unknown_outcome_error,
+)
+from gossip_grpc.core.conditions.changes import Change, Conflict, Decision
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.messages import DecisionProgress
+from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.session import Session
-from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
-from gossip_grpc.lab.sim.history import ACKNOWLEDGED
+from gossip_grpc.errors import LocalError, ProtocolError, Reason
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.world import World
 
-Outcome: TypeAlias = DecidedWrite | Conflict | ProtocolError
+Outcome: TypeAlias = Decision | Conflict | ProtocolError
 
 MESSAGE_BYTES = 200
 """The assumed size of a forwarded call, and of its response."""
@@ -29,9 +36,16 @@ MESSAGE_BYTES = 200
 RESPONSE_MARGIN = 0.25
 """Seconds by which the deciding member gives up before its caller."""
 
+SESSION_POLL_INTERVAL = 0.02
+"""Seconds between two checks of whether the deciding member has the writes of a forwarded session."""
 
-def _unknown_outcome_error() -> LocalError:
-    return LocalError("the write may have taken effect", reason=Reason.OUTCOME_UNKNOWN)
+
+class Request(NamedTuple):
+    """What a client sends. `on_records` is called with the deciding member and the records that it has made."""
+
+    change: Change
+    client: str
+    on_records: Callable[[SimulatedHost, list[Record]], None]
 
 
 class Process:
@@ -41,7 +55,8 @@ class Process:
         self.world = world
         self.host = host
         self.engine = engine
-        self._sleepers: dict[object, list[Callable[[], None]]] = {}
+        self._sleepers: dict[object, Callable[[], None]] = {}
+        engine.conditions.is_disk_failing = lambda: host.is_disk_failing
 
     @property
     def now(self) -> float:
@@ -59,164 +74,130 @@ class Process:
 
         self.world.events.at(self.world.now + delay, self.host.handle_input, self.world.events, run)
 
-    def sleep(self, write: DecidedWrite | None, seconds: float, callback: Callable[[], None]) -> None:
-        """Call back once: after some seconds, or earlier on `DecisionProgress`."""
-        pending = [callback]
+    def sleep(self, subject: object, seconds: float, callback: Callable[[], None]) -> None:
+        """Call back once: after some seconds, or earlier when the subject is woken."""
 
-        def wake() -> None:
-            if pending:
-                pending.pop()()
+        def resume() -> None:
+            if self._sleepers.get(subject) is resume:
+                del self._sleepers[subject]
+                callback()
 
-        self._sleepers.setdefault(write, []).append(wake)
-        self.run_after(seconds, wake)
+        self._sleepers[subject] = resume
+        self.run_after(max(seconds, 1e-6), resume)
 
-    def on_progress(self, progress: DecisionProgress) -> None:
-        """Wake the calls that are waiting for this progress."""
-        for wake in self._sleepers.pop(progress.write, ()):
-            self.run_after(0.0, wake)
+    def wake(self, subject: object) -> None:
+        """End the sleep on a subject, if there is one."""
+        if subject in self._sleepers:
+            self.run_after(0.0, self._sleepers[subject])
 
-
-class SimulatedDecision:
-    """A call at the deciding member; mirrors `Decisions`. `respond` is called at most once."""
-
-    def __init__(self, process: Process, change: Change, seconds: float, respond: Callable[[Outcome], None]) -> None:
-        self._process = process
-        self._change = change
-        self._deadline = process.now + seconds
-        self._give_up_at = process.now + 0.8 * seconds
-        self._respond = respond
-        self._retries = 0
-
-    def _sleep(self, write: DecidedWrite | None, callback: Callable[[], None]) -> None:
-        self._process.sleep(write, RETRY_BACKOFF.delay(self._retries), callback)
-        self._retries += 1
-
-    def start(self, session: Session) -> None:
-        """Wait for the writes that the forwarding node has seen, and decide."""
-        process = self._process
-        if session.is_covered_by(process.engine.store.coverage):
-            self._decide()
-        elif process.now >= self._give_up_at:
-            self._respond(LocalError("the session's writes are missing", reason=Reason.SESSION_BEHIND))
-        else:
-            process.engine.fetch_for_session(session.missing_from(process.engine.store.coverage), process.now)
-            self._sleep(None, partial(self.start, session))
-
-    def _decide(self) -> None:
-        process, host = self._process, self._process.host
-        writer = host.store.origin, host.store.coverage.copy()
-        try:
-            result = process.engine.decide(
-                self._change, process.now, self._give_up_at, self._deadline, is_disk_failing=host.is_disk_failing
-            )
-        except ProtocolError as error:
-            self._respond(error)
-            return
-        if isinstance(result, Conflict):
-            self._respond(result)
-        elif isinstance(result, Wait):
-            self._sleep(None, self._decide) if process.now < self._give_up_at else self._respond(result.error)
-        else:
-            history = process.world.history
-            for put, record in zip(self._change.puts, result.records, strict=True):
-                write = history.begin_write(process.world.now, host.name, "put", put[:2], writer)
-                history.finish_write(write, ACKNOWLEDGED, [record])
-            host.when_committed(partial(self._on_commit, result))
-
-    def _on_commit(self, write: DecidedWrite, is_committed: bool) -> None:
-        if is_committed:
-            self._process.run_after(0.0, self._check_outcome, write)
-        else:
-            self._respond(self.on_failed_commit(write))
-
-    def on_failed_commit(self, write: DecidedWrite) -> Outcome:  # noqa: ARG002  a planted fault returns it
-        """Return what the client hears of a write that is only in memory."""
-        return _unknown_outcome_error()
-
-    def _check_outcome(self, write: DecidedWrite) -> None:
-        is_safe = self._process.engine.check_outcome(write, self._process.now)
-        if is_safe is None:
-            self._sleep(write, partial(self._check_outcome, write))
-        else:
-            self._respond(write if is_safe else _unknown_outcome_error())
+    def has_link(self, name: str) -> bool:
+        """Whether this process believes that it has an open link to a member."""
+        return any(not link.is_closing for link in self.host.protocol.links.open.get(name, ()))
 
 
 class SimulatedCall:
-    """A call at the node that the client has called; mirrors `ConditionalWrites`.
+    """A call at one process. A process that dies responds nothing.
 
     Args:
         find_process: returns the process of a node, or None while it is down.
-        respond: is called at most once. A process that dies responds nothing.
     """
 
     def __init__(
-        self,
-        process: Process,
-        find_process: Callable[[str], Process | None],
-        change: Change,
-        seconds: float,
-        respond: Callable[[Outcome], None],
+        self, process: Process, request: Request, seconds: float, find_process: Callable[[str], Process | None]
     ) -> None:
         self._process = process
+        self._request = request
         self._find_process = find_process
-        self._change = change
-        self._deadline = process.now + seconds
-        self._last_attempt_at = process.now + 0.8 * seconds
-        self._respond = respond
-        self._retries = 0
+        on_records = partial(request.on_records, process.host)
+        self._call = ConditionalCall(
+            process.engine, lambda: process.now, request.change, process.now + seconds, on_records, request.client
+        )
 
-    def attempt(self) -> None:
-        """Route the call, and decide or forward it."""
-        process = self._process
+    def serve_client(self, respond: Callable[[Outcome], None]) -> None:
+        """Begin the call at the node that the client has called."""
+        self._run_steps(self._call.serve_client(), respond)
+
+    def _serve_peer(self, session: Session) -> Steps[Result]:
+        engine = self._process.engine
+        while not session.is_covered_by(engine.store.coverage):
+            if self._process.now >= self._call.deadline:
+                raise LocalError("the session's writes are missing", reason=Reason.SESSION_BEHIND)
+            yield Input(partial(engine.fetch_for_session, session.missing_from(engine.store.coverage)))
+            yield Sleep(SESSION_POLL_INTERVAL)
+        return (yield from self._call.decide_here())
+
+    def _run_steps(self, steps: Steps[Result], respond: Callable[[Outcome], None]) -> None:
+        process, resume = self._process, partial(self._run_steps, steps, respond)
         try:
-            name = process.engine.conditions.route_call()
+            step = next(steps)
+            while isinstance(step, Input):
+                try:
+                    step.work(process.now)
+                except ProtocolError as error:
+                    step = steps.throw(error)
+                else:
+                    step = next(steps)
         except ProtocolError as error:
-            self._respond(error)
+            respond(error)
+        except StopIteration as end:
+            result = end.value
+            respond(
+                cast("Outcome", result.response) if isinstance(result, RemoteDecision) else result.conflict or result
+            )
+        else:
+            self._start_step(step, resume)
+
+    def _start_step(self, step: Sleep | Commit | Forward, resume: Callable[[], None]) -> None:
+        process, left = self._process, self._call.deadline - self._process.now
+        if isinstance(step, Sleep):
+            process.sleep(step.subject or object(), step.seconds, resume)
+        elif isinstance(step, Commit):
+            process.sleep(step, left, resume)
+            process.host.when_committed(partial(self._end_commit, step))
+        else:
+            process.run_after(max(left, 0.0), self._end_forward, step, unknown_outcome_error("no response has arrived"))
+            process.sleep(step, 0.0 if step.in_background else left + 1, resume)
+            self._forward(step, left)
+
+    def _end_commit(self, step: Commit, is_done: bool) -> None:
+        step.is_done = is_done
+        self._process.wake(step)
+
+    def _end_forward(self, step: Forward, outcome: Outcome) -> None:
+        if step.outcome is None:
+            is_conflict = isinstance(outcome, Conflict)
+            step.outcome = outcome if isinstance(outcome, ProtocolError) else RemoteDecision(outcome, is_conflict)
+            self._process.wake(step)
+
+    def _forward(self, step: Forward, seconds: float) -> None:
+        process, world = self._process, self._process.world
+        if (target := self._find_process(step.member)) is None or not (path := self._find_path(step.member)):
+            self._end_forward(step, UnsentError(f"there is no connection to {step.member}"))
             return
-        seconds = self._deadline - process.now
-        if name == process.host.name:
-            SimulatedDecision(process, self._change, seconds, self._on_outcome).start(Session())
-        elif (target := self._find_process(name)) is None or not (path := self.find_path(process.host.name, name)):
-            self._on_outcome(NotReadyError(f"there is no connection to {name}"))
-        else:
-            self._forward(target, path, seconds)
-
-    def _on_outcome(self, outcome: Outcome) -> None:
-        process, delay = self._process, RETRY_BACKOFF.delay(self._retries)
-        may_retry = isinstance(outcome, ProtocolError) and process.engine.conditions.may_retry(outcome)
-        if may_retry and process.now + delay < self._last_attempt_at:
-            self._retries += 1
-            process.run_after(delay, self.attempt)
-        else:
-            self._respond(outcome)
-
-    def find_path(self, source: str, target: str) -> list[str]:
-        """Return the nodes that a call passes: none if it is not sent, and a relay if the direct link is down."""
-        world = self._process.world
-
-        def is_open(one: str, other: str) -> bool:
-            return not (world.network.is_cut(one, other) or world.network.is_cut(other, one))
-
-        relays = (host.name for host in world.live_hosts() if host.name not in (source, target) and not host.paused)
-        paths = ([source, name, target] for name in relays if is_open(source, name) and is_open(name, target))
-        return [source, target] if is_open(source, target) else next(paths, [])
-
-    def _forward(self, target: Process, path: list[str], seconds: float) -> None:
-        process, pending = self._process, [True]
-        session = process.engine.conditions.add_seen_writes(Session(), self._change)
-        expires_at = process.world.now + seconds
-
-        def on_response(outcome: Outcome) -> None:
-            if pending and pending.pop():
-                self._on_outcome(outcome)
+        expires_at = world.now + seconds
 
         def on_request() -> None:
-            if (left := expires_at - process.world.now - RESPONSE_MARGIN) > 0:
-                respond = partial(self._send, path[::-1], process, on_response)
-                SimulatedDecision(target, self._change, left, respond).start(session)
+            if (left := expires_at - world.now - RESPONSE_MARGIN) > 0:
+                call = SimulatedCall(target, self._request, left, self._find_process)
+                call._run_steps(
+                    call._serve_peer(step.session), partial(self._send, path[::-1], process, self._end_forward, step)
+                )
 
         self._send(path, target, on_request)
-        process.run_after(seconds, on_response, _unknown_outcome_error())
+
+    def _find_path(self, target: str) -> list[str]:
+        """Return the nodes that a call passes. Unless a connection opens, the node plans them from what it knows."""
+        process, network, own = self._process, self._process.world.network, self._process.host.name
+        if not (network.is_cut(own, target) or network.is_cut(target, own)):
+            return [own, target]
+        parents = relay_paths.plan_call(process.engine.membership, target, process.has_link, process.host.random)
+        path = [target]
+        while path[0] != own:
+            relay = self._find_process(parents.get(path[0], ""))
+            if relay is None or not relay.has_link(path[0]):
+                return []
+            path.insert(0, relay.host.name)
+        return path
 
     def _send(self, path: list[str], receiver: Process, callback: Callable[..., None], *args: Any) -> None:
         world = self._process.world

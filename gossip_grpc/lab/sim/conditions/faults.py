@@ -4,17 +4,20 @@ from __future__ import annotations
 
 from math import inf
 
+from gossip_grpc.core import relay_paths
+from gossip_grpc.core.conditional_call import ConditionalCall
 from gossip_grpc.core.conditions import promises
+from gossip_grpc.core.conditions.changes import Decision, Outcome, find_conflict
 from gossip_grpc.core.conditions.decider import Decider
 from gossip_grpc.core.conditions.fitness import Fitness
 from gossip_grpc.core.conditions.handover import Handover
-from gossip_grpc.core.conditions.reservation import Reservation
+from gossip_grpc.core.conditions.proposer import Proposer
+from gossip_grpc.core.conditions.reservation import Grant, Proposal, Reservation
 from gossip_grpc.core.conditions.site_voters import VoterRules
-from gossip_grpc.core.model.promise import Promise, VoteRequest
-from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.model.promise import Promise, Vote, VoteRequest
+from gossip_grpc.core.model.records import Origin, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.planting import Patch
-from gossip_grpc.lab.sim.conditions.calls import SimulatedCall, SimulatedDecision
 from gossip_grpc.lab.sim.disk import SimulatedDisk
 
 # With default settings
@@ -30,12 +33,12 @@ def wrong_clock_decides() -> list[Patch]:
 
 def stalled_member_decides() -> list[Patch]:
     """A member that wakes from a stall decides on its old data."""
-    return [(Fitness, "find_last_stall", lambda self, now: -inf)]
+    return [(Fitness, "require_handover_if_stalled", lambda self, now: None)]
 
 
 def uncommitted_decision_acknowledged() -> list[Patch]:
     """A conditional write is acknowledged although its commit has failed."""
-    return [(SimulatedDecision, "on_failed_commit", lambda self, write: write)]
+    return [(ConditionalCall, "commit_write", lambda self: iter(()))]
 
 
 def old_generation_not_awaited() -> list[Patch]:
@@ -65,13 +68,7 @@ def worker_keeps_the_role() -> list[Patch]:
 
 def decision_not_relayed() -> list[Patch]:
     """A conditional write is forwarded only over a direct connection."""
-    original = SimulatedCall.find_path
-
-    def find_path(self: SimulatedCall, source: str, target: str) -> list[str]:
-        path = original(self, source, target)
-        return path if path == [source, target] else []
-
-    return [(SimulatedCall, "find_path", find_path)]
+    return [(relay_paths, "plan_call", lambda membership, target, has_link, rng: {})]
 
 
 # With `strict_conditions`
@@ -94,38 +91,94 @@ def ranges_overlap() -> list[Patch]:
 
 def grant_counts_without_data() -> list[Patch]:
     """A member decides without fetching the writes of the voters (rule 2)."""
-    return [(Reservation, "has_writes_of", lambda self, grant: True)]
+    return [(Grant, "is_caught_up", lambda self: True)]
 
 
 def write_above_ceiling() -> list[Patch]:
-    """A member that has reserved a range once keeps writing beyond it (rule 3)."""
-    return [(Reservation, "allows_next_write", lambda self, grant: self.has_writes_of(grant))]
+    """A member that has reserved a range once keeps proposing beyond it (rule 1)."""
+    return [(Grant, "covers_next_group", lambda self, clock: True)]
 
 
 def write_not_confirmed() -> list[Patch]:
-    """A write is acknowledged without waiting for the voters (rule 4)."""
-    return [(Reservation, "confirm_write", lambda self, write: None)]
+    """A write is acknowledged although no majority has chosen it (rule 3)."""
+    return [(ConditionalCall, "check_confirmed", lambda self, decision, cause: None)]
 
 
 def copy_counts_without_promise() -> list[Patch]:
-    """A voter that has stored a write counts for it, even if it has promised the range to another member (rule 4)."""
-    return [(Reservation, "is_confirmation", lambda self, grant, write: True)]
+    """A voter counts for a group even if it has promised the range to another member (rule 3)."""
+
+    def record_vote(self: Reservation, proposal: Proposal, sender: Origin, vote: Vote, now: float) -> bool:
+        proposal.votes[sender.node_id] = sender
+        return True
+
+    return [(Reservation, "record_vote", record_vote)]
+
+
+def group_shown_before_chosen() -> list[Patch]:
+    """The deciding member stores a group as it proposes it, as release 0.9.0 does (rule 3)."""
+    original = Proposer.propose_group
+
+    def propose_group(
+        self: Proposer, records: tuple[Record, ...], previous: tuple[Record, ...], now: float, *, is_barrier: bool
+    ) -> None:
+        self._groups.store_group(records, now)
+        original(self, records, previous, now, is_barrier=is_barrier)
+
+    return [(Proposer, "propose_group", propose_group)]
+
+
+def conflict_not_confirmed() -> list[Patch]:
+    """A failed condition is reported without a vote (rule 3)."""
+    original = Decider.decide
+
+    def decide(self: Decider, decision: Decision, now: float) -> None:
+        original(self, decision, now)
+        if decision in self.groups.waiting and (conflict := find_conflict(self._store, decision.change, now)):
+            self.groups.remove_call(decision)
+            decision.conflict, decision.outcome = conflict, Outcome.CONFIRMED
+
+    return [(Decider, "decide", decide)]
+
+
+def newest_group_not_completed() -> list[Patch]:
+    """A new deciding member ignores the groups that the voters hold (rule 5)."""
+    return [(Proposer, "complete_group", lambda self, group, now: self.propose_group((), (), now, is_barrier=True))]
 
 
 def voters_change_in_one_step() -> list[Patch]:
-    """The new voters replace the former ones at once (rule 5)."""
-    original = Reservation.write_voters
-    return [(Reservation, "write_voters", lambda self, current, former: original(self, current, ()))]
+    """The new voters replace the former ones at once (rule 6)."""
+    original = Proposer.write_voters
+    return [(Proposer, "write_voters", lambda self, current, former: original(self, current, ()))]
+
+
+def stop_retires_voter() -> list[Patch]:
+    """A site shrinks below three voters when they merely stop."""
+    return [(VoterRules, "keeps_vote", lambda self, name: False)]
+
+
+def reaped_voters_ignored() -> list[Patch]:
+    """A node that knows no voters appoints itself once it has reaped the other members."""
+    return [(VoterRules, "find_reaped_founders", lambda self: set())]
+
+
+def member_without_quorum_stays() -> list[Patch]:
+    """A deciding member that reaches no other voter keeps the role."""
+    return [(Proposer, "lacks_quorum", lambda self, now: False)]
+
+
+def fast_clock_frees_key() -> list[Patch]:
+    """A key counts as absent as soon as it has expired by the deciding member's wall clock."""
+    return [(Fitness, "find_certain_expiry", lambda self, change, now: -inf)]
 
 
 def empty_voter_keeps_its_vote() -> list[Patch]:
     """A node that has lost its data counts as the voter that it was."""
     original = VoterRules.is_quorum
 
-    def is_quorum(self: VoterRules, origins: set[Origin]) -> bool:
-        names = {origin.node_id for origin in origins}
+    def is_quorum(self: VoterRules, votes: set[Origin]) -> bool:
+        names = {origin.node_id for origin in votes}
         known = (*self.voters.current, *self.voters.former)
-        return original(self, {*origins, *(origin for origin in known if origin.node_id in names)})
+        return original(self, {*votes, *(origin for origin in known if origin.node_id in names)})
 
     return [(VoterRules, "is_quorum", is_quorum)]
 
@@ -161,7 +214,14 @@ STRICT_PLANTS = (
     write_above_ceiling,
     write_not_confirmed,
     copy_counts_without_promise,
+    group_shown_before_chosen,
+    conflict_not_confirmed,
+    newest_group_not_completed,
     voters_change_in_one_step,
+    stop_retires_voter,
+    reaped_voters_ignored,
+    member_without_quorum_stays,
+    fast_clock_frees_key,
     empty_voter_keeps_its_vote,
     restart_forgets_promise,
 )

@@ -1,6 +1,6 @@
-"""The actions `update` and `create`, and their checker.
+"""The clients that make conditional writes, and their checks. docs/scenarios.md describes the actions.
 
-An update appends a unique token to the list in one key, or to those in several keys at once. A create claims a name.
+Each action has a unique token. An update appends it to the list in one key, or to those in several keys at once.
 
 | check        | invariant                                                                                       |
 | ------------ | ----------------------------------------------------------------------------------------------- |
@@ -8,7 +8,8 @@ An update appends a unique token to the list in one key, or to those in several 
 | `conditions` | no token is there twice, and none of a call that was reported to have had no effect             |
 | `progress`   | a call that the schedule marks as `required` succeeds                                           |
 
-Without `strict_conditions`, a write is excused if its member was declared dead by a node that lacked the write.
+Without `strict_conditions`, a write is excused if its member was declared dead by a node that lacked the write. With
+the setting, serial.py checks more.
 """
 
 from __future__ import annotations
@@ -17,14 +18,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import partial
 
-from gossip_grpc.core.conditions.changes import Change, Conflict
-from gossip_grpc.core.conditions.reservation import DecidedWrite
+from gossip_grpc.core.conditions.changes import Change, Conflict, Decision
 from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.core.messages import DecisionProgress
-from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.model.records import Record, value_of
+from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import Reason
-from gossip_grpc.lab.sim.conditions.calls import Outcome, Process, SimulatedCall
+from gossip_grpc.lab.sim.conditions.calls import Outcome, Process, Request, SimulatedCall
+from gossip_grpc.lab.sim.conditions.serial import MAY_HAVE_EFFECT, PENDING, Batch, RecordedCall, find_serial_violations
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import Action
@@ -36,10 +38,10 @@ CALL_TIMEOUT, REQUIRED_TIMEOUT = 5.0, 3.0
 MAX_ATTEMPTS = 6
 """The conflicts after which an update gives up."""
 
-EXPIRING_PREFIX, TTL_MILLISECONDS = "expiring", 1_800_000
-"""Keys with this prefix get a TTL, which outlasts any schedule unless a clock is wrong."""
+EXPIRING_PREFIX, BRIEF_PREFIX = "expiring", "brief"
 
-_PENDING = "pending"
+TTL_MILLISECONDS = {EXPIRING_PREFIX: 1_800_000, BRIEF_PREFIX: 4_000}
+"""The TTL of the keys with a prefix. The first outlasts any schedule unless a clock is wrong."""
 
 
 @dataclass(eq=False)
@@ -48,26 +50,48 @@ class _Operation:
 
     action: Action
     token: str
-    outcome: str = _PENDING
-    write: DecidedWrite | None = None
+    outcome: str = PENDING
+    write: Decision | None = None
     is_excused: bool = False
 
     @property
     def keys(self) -> tuple[str, ...]:
         return self.action.args[1:]
 
+    @property
+    def written_keys(self) -> tuple[str, ...]:
+        return self.keys[:1] if self.action.verb == "update-if" else self.keys
+
+    def build_change(self, entries: dict[str, Record | None]) -> Change:
+        conditions = [(key, None if entry is None else entry.dot) for key, entry in entries.items()]
+        if self.action.verb == "remove":
+            return Change(conditions, [], list(self.keys))
+        if self.action.verb == "transfer":
+            amounts = {key: 1 - len(self.keys) * (key == self.keys[0]) for key in self.keys}
+            values = {key: f"{_read_balance(entries[key]) + amounts[key]} {self.token}" for key in self.keys}
+            return Change(conditions, [PutEntry(*item) for item in values.items()], [])
+        puts = [_append_token(key, entries[key], self.token) for key in self.written_keys]
+        return Change(conditions, puts, [], frozenset(put.key for put in puts if entries[put.key] is not None))
+
     def __str__(self) -> str:
         return f"{self.action.verb} {' '.join(self.keys)} at {self.action.nodes[0]} and {self.action.time:g} s"
 
 
 class ConditionsWorkload:
-    """The conditional writers of a world."""
+    """The conditional writers of a world.
+
+    Attributes:
+        calls: the history of all calls. An action makes another one after each conflict.
+    """
 
     def __init__(self, world: World) -> None:
+        self.calls: list[RecordedCall] = []
+        self._unshown: dict[Batch, Coverage] = {}  # each with what its deciding member had seen
         self._world = world
         self._operations: list[_Operation] = []
         self._processes: dict[str, Process] = {}
         world.after_progress.append(self._on_progress)
+        world.after_input.append(self._record_shown_batches)
         world.after_change.append(self._on_member_change)
 
     @property
@@ -86,7 +110,7 @@ class ConditionsWorkload:
 
     def _on_progress(self, host: SimulatedHost, progress: DecisionProgress) -> None:
         if (process := self.find_process(host.name)) is not None:
-            process.on_progress(progress)
+            process.wake(progress.subject)
 
     def compare_clocks(self) -> None:
         """Tell each node how its wall clock differs from the others, as server/diagnostics/vitals.py does."""
@@ -112,27 +136,41 @@ class ConditionsWorkload:
     def _attempt(self, process: Process, operation: _Operation, seen: dict[str, Record | None], attempt: int) -> None:
         store, is_create = process.engine.store, operation.action.verb == "create"
         entries = {key: None if is_create else store.registers.read(key, process.now) for key in operation.keys} | seen
-        change = Change(
-            [(key, None if entry is None else entry.dot) for key, entry in entries.items()],
-            [_append_token(key, entry, operation.token) for key, entry in entries.items()],
-            [],
-            frozenset(key for key, entry in entries.items() if entry is not None),
-        )
+        call = RecordedCall(str(operation), operation.build_change(entries), entries, self._world.now)
+        self.calls.append(call)
+
+        def on_records(host: SimulatedHost, records: list[Record]) -> None:
+            self._unshown[Batch(call, records, self._world.now)] = host.store.coverage.copy()
 
         def on_outcome(outcome: Outcome) -> None:
+            call.returned_at, call.outcome = self._world.now, _name_outcome(outcome)
+            call.conflict = outcome if isinstance(outcome, Conflict) else None
             if isinstance(outcome, Conflict) and not is_create and attempt < MAX_ATTEMPTS:
                 seen[outcome.key] = outcome.entry
                 process.run_after(0.001 * attempt, self._attempt, process, operation, seen, attempt + 1)
             else:
                 self._finish(operation, outcome)
 
-        SimulatedCall(process, self.find_process, change, CALL_TIMEOUT, on_outcome).attempt()
+        SimulatedCall(
+            process, Request(call.change, operation.token, on_records), CALL_TIMEOUT, self.find_process
+        ).serve_client(on_outcome)
+
+    def _record_shown_batches(self, host: SimulatedHost) -> None:
+        """Add a batch to the world's history once it is in any store."""
+        history, covers = self._world.history, host.store.coverage.covers
+        for batch in [batch for batch in self._unshown if any(covers(*record.dot) for record in batch.records)]:
+            origin, seen = batch.records[0].origin, self._unshown.pop(batch)
+            batch.call.shown.append(batch)
+            for record in batch.records:
+                verb, args = ("delete", ()) if record.is_tombstone else ("put", (value_of(record),))
+                write = history.begin_write(
+                    batch.decided_at, origin.node_id, verb, (record.slot, *args), (origin, seen)
+                )
+                history.finish_write(write, ACKNOWLEDGED, [record])
 
     def _finish(self, operation: _Operation, outcome: Outcome) -> None:
-        if isinstance(outcome, DecidedWrite):
-            operation.outcome, operation.write = ACKNOWLEDGED, outcome
-        else:
-            operation.outcome = Reason.CONDITION_FAILED if isinstance(outcome, Conflict) else outcome.reason
+        operation.outcome = _name_outcome(outcome)
+        operation.write = outcome if isinstance(outcome, Decision) else None
         if (trace := self._world.trace) is not None:
             what = f"{operation.token}, {operation}: {operation.outcome}"
             trace.add_event(self._world.now, "decided", operation.action.nodes[0], what=what)
@@ -154,19 +192,45 @@ class ConditionsWorkload:
     def find_violations(self) -> Iterator[str]:
         """Compare the outcomes with the keys. Call this once the cluster has converged."""
         hosts = [host for host in self._world.live_hosts() if host.engine is not None and host.engine.ready]
-        for operation in self._operations if hosts else ():
-            for key in operation.keys:
-                count = _list_tokens(hosts[0].store.registers.get(key)).count(operation.token)
-                if count > (operation.outcome in (ACKNOWLEDGED, Reason.OUTCOME_UNKNOWN, _PENDING)):
+        for host in hosts[:1]:
+            yield from self._find_lost_tokens(host)
+            if host.spec.strict:
+                found = find_serial_violations(self._list_checked_calls(), host.store, self._world.now)
+                yield from (f"serial: {problem}" for problem in found)
+
+    def _list_checked_calls(self) -> list[RecordedCall]:
+        """Return no calls if plain writes have changed any of their keys, because those check no conditions."""
+        own = {record.dot for call in self.calls for batch in call.shown for record in batch.records}
+        writes = self._world.history.writes_to(*{("register", key) for call in self.calls for key in call.read})
+        return self.calls if all(own.issuperset(write.dots) for write in writes) else []
+
+    def _find_lost_tokens(self, host: SimulatedHost) -> Iterator[str]:
+        replaced = {key for one in self._operations if one.action.verb in ("remove", "transfer") for key in one.keys}
+        for operation in self._operations:
+            for key in operation.written_keys:
+                if key in replaced or key.startswith(BRIEF_PREFIX):
+                    continue
+                count = _list_tokens(host.store.registers.get(key)).count(operation.token)
+                if count > (operation.outcome in MAY_HAVE_EFFECT):
                     yield f"conditions: {operation} has the outcome {operation.outcome}, and {count} effects on {key}"
                 elif not count and operation.outcome == ACKNOWLEDGED and not operation.is_excused:
                     yield f"conditions: {operation} was acknowledged, and is missing from {key}"
 
 
+def _name_outcome(outcome: Outcome) -> str:
+    if isinstance(outcome, Decision):
+        return ACKNOWLEDGED
+    return Reason.CONDITION_FAILED if isinstance(outcome, Conflict) else outcome.reason
+
+
 def _list_tokens(entry: Record | None) -> list[str]:
-    return [] if entry is None else str(entry.content.value if entry.is_lease else entry.content).split()
+    return [] if entry is None else str(value_of(entry)).split()
+
+
+def _read_balance(entry: Record | None) -> int:
+    return sum(int(word) for word in _list_tokens(entry) if word.removeprefix("-").isdecimal())
 
 
 def _append_token(key: str, entry: Record | None, token: str) -> PutEntry:
-    ttl = TTL_MILLISECONDS if entry is None and key.startswith(EXPIRING_PREFIX) else 0
-    return PutEntry(key, " ".join([*_list_tokens(entry), token]), ttl)
+    ttls = (ttl for prefix, ttl in TTL_MILLISECONDS.items() if entry is None and key.startswith(prefix))
+    return PutEntry(key, " ".join([*_list_tokens(entry), token]), next(ttls, 0))

@@ -1,0 +1,270 @@
+"""One conditional call from its arrival to its response. The server and the simulator both run this state machine.
+
+`serve_client` and `decide_here` are generators. They yield the steps that need IO, and return the confirmed result:
+
+    for step in call.serve_client():
+        match step:
+            case Input(): step.work(now())            # an input of the engine; throw its error into the generator
+            case Sleep(): sleep(step.seconds)         # or until `DecisionProgress(step.subject)`
+            case Commit(): step.is_done = commit()
+            case Forward(): step.outcome = call(step.member)
+
+A rejection never has an effect, and only a rejected call is routed again. So no change is applied twice.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Generator
+from dataclasses import dataclass
+from functools import partial
+from itertools import count
+from math import inf
+from typing import NamedTuple, TypeAlias, TypeVar
+
+from gossip_grpc.common.backoff import Backoff
+from gossip_grpc.core.conditions.changes import Change, Decision, Outcome, find_last_writes
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.replica.session import Session
+from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
+
+RETRY_BACKOFF = Backoff(0.01, 0.2)
+"""Seconds between two attempts of a call, while the deciding member changes, waits, or cannot be reached."""
+
+CHECK_INTERVAL = 0.2
+"""Seconds after which a call that expects to be woken checks on the deciding member."""
+
+MIN_ATTEMPT_SECONDS, ATTEMPT_SHARE = 0.05, 0.2
+"""No further attempt begins with less of the call's time left, because its outcome would probably be unknown."""
+
+_RETRIED_REASONS = frozenset(
+    {
+        Reason.NOT_READY,
+        Reason.STOPPING,
+        Reason.DISK_FAILED,
+        Reason.CLOCK_WRONG,
+        Reason.FOREIGN_CLUSTER,
+        Reason.SESSION_LIMIT,
+        Reason.MEMBER_UNREACHABLE,
+        Reason.NO_MAJORITY,
+    }
+)
+
+
+class UnsentError(NotReadyError):
+    """A forwarded call has not reached the member."""
+
+
+class Input(NamedTuple):
+    """Give the engine an input, which may be the client's write."""
+
+    work: Callable[[float], object]
+    is_write: bool = False
+
+
+class Sleep(NamedTuple):
+    """Wait for some seconds, or until there is news of a decision or a forwarded call."""
+
+    seconds: float
+    subject: Decision | Forward | None = None
+
+
+@dataclass(slots=True, eq=False)
+class Commit:
+    """Wait until the store is on the disk, and set `is_done`, unless the disk fails or the call's time runs out."""
+
+    is_done: bool = False
+
+
+class RemoteDecision(NamedTuple):
+    """The deciding member's response, in the driver's own form."""
+
+    response: object
+    is_conflict: bool
+
+
+@dataclass(slots=True, eq=False)
+class Forward:
+    """Call the deciding member, and set `outcome` by the call's deadline.
+
+    Attributes:
+        session: the writes that the member must have first.
+        in_background: whether the next step follows at once. The outcome then ends a `Sleep` on this step.
+    """
+
+    member: str
+    session: Session
+    in_background: bool
+    outcome: RemoteDecision | ProtocolError | None = None
+
+
+T = TypeVar("T")
+Step: TypeAlias = Input | Sleep | Commit | Forward
+Steps: TypeAlias = Generator[Step, None, T]
+Result: TypeAlias = Decision | RemoteDecision
+
+
+@dataclass(slots=True)
+class ConditionalCall:
+    """A call at one node. Both generators raise `ProtocolError`; only after OUTCOME_UNKNOWN may it have had an effect.
+
+    Attributes:
+        clock: returns the monotonic time.
+        client, on_records: see `Decision`.
+        wants_disk: False if the client has asked for the durability `memory`.
+        leaves_at: when the client stops waiting, if that is before `deadline`.
+    """
+
+    engine: Engine
+    clock: Callable[[], float]
+    change: Change
+    deadline: float
+    on_records: Callable[[list[Record]], object]
+    client: str = ""
+    wants_disk: bool = True
+    leaves_at: float = inf
+
+    # At the node that the client has called
+
+    def serve_client(self) -> Steps[Result]:
+        """Take the call to the deciding member."""
+        last_attempt_at, retries = _reserve_time(self.deadline, self.clock()), count()
+        while True:
+            name = self.engine.conditions.route_call(self.change)
+            try:
+                return (yield from self._attempt_at(name))
+            except ProtocolError as error:
+                delay = RETRY_BACKOFF.delay(next(retries))
+                if not self.may_retry(error):
+                    raise
+                if self.clock() + delay >= last_attempt_at:
+                    raise _timeout_error(name, error) from error
+            yield Sleep(delay)
+
+    def may_retry(self, rejection: ProtocolError) -> bool:
+        """Whether an attempt has had no effect, and another one at this node may get another result."""
+        return rejection.reason in _RETRIED_REASONS and self.engine.writes.is_writable()
+
+    def _attempt_at(self, name: str) -> Steps[Result]:
+        store, conditions = self.engine.store, self.engine.conditions
+        if name == store.origin.node_id:
+            return (yield from self.decide_here())
+        # The client may have read what the deciding member lacks.
+        seen = tuple(record.dot for record in find_last_writes(store, self.change.read_keys))
+        forward = Forward(name, Session(dots=seen), in_background=conditions.is_enforced)
+        yield forward
+        outcome = forward.outcome or (yield from self._watch_forward(forward))
+        if isinstance(outcome, UnsentError) or _is_unknown(outcome):
+            yield Input(partial(self.engine.probe_deciding_member, name))
+        else:
+            conditions.watchdog.record_response(name)
+        if isinstance(outcome, ProtocolError):
+            raise outcome
+        return outcome
+
+    def _watch_forward(self, forward: Forward) -> Steps[Result | ProtocolError]:
+        """Wait for a member that may hang. A change that cannot take effect twice is also offered to its successor."""
+        second: Result | ProtocolError | None = None
+        may_repeat = self.change.applies_at_most_once
+        yield Sleep(CHECK_INTERVAL, forward)
+        while forward.outcome is None:
+            if self.clock() > self.deadline + CHECK_INTERVAL:
+                return unknown_outcome_error(f"the deciding member {forward.member} did not respond")
+            name = self.engine.conditions.order.select_member()
+            if name == forward.member:
+                yield Input(partial(self.engine.probe_deciding_member, name))
+            elif may_repeat:
+                try:
+                    second = yield from self._attempt_at(name)
+                except ProtocolError as error:
+                    second = error
+                if _is_applied(second):
+                    return second
+                may_repeat = isinstance(second, ProtocolError) and self.may_retry(second)
+            yield Sleep(CHECK_INTERVAL / 2, forward)
+        # The conflict of one attempt may be the effect of the other.
+        return second if second and _is_unknown(second) and not _is_applied(forward.outcome) else forward.outcome
+
+    # At the deciding member
+
+    def decide_here(self) -> Steps[Decision]:
+        """Check the conditions, write the change, and wait until the result may be reported."""
+        now = self.clock()
+        give_up_at = _reserve_time(min(self.deadline, self.leaves_at), now)
+        decision = Decision(self.change, now, give_up_at, self.client, self.on_records)
+        try:
+            yield from self._wait_for_decision(decision)
+        finally:
+            self.engine.conditions.groups.remove_call(decision)
+        if decision.conflict is None and (self.wants_disk or decision.is_strict):
+            yield from self.commit_write()
+        retries = count()
+        while not (decision.is_strict or decision.is_conflict):
+            yield Input(partial(self.engine.confirm_decision, decision))
+            if decision.outcome is not Outcome.PENDING or self.clock() >= self.deadline:
+                break
+            yield Sleep(RETRY_BACKOFF.delay(next(retries)))
+        self.check_confirmed(decision, "it has stalled")
+        return decision
+
+    def _wait_for_decision(self, decision: Decision) -> Steps[None]:
+        conditions, retries = self.engine.conditions, count()
+        while True:
+            if decision.outcome is Outcome.UNDECIDED and decision.rejection is None:
+                yield Input(partial(self.engine.decide, decision), is_write=True)
+            if decision.rejection is not None:
+                raise decision.rejection
+            is_proposed = decision in conditions.groups.proposed
+            left = (self.deadline if is_proposed else decision.give_up_at) - self.clock()
+            if left <= 0 or not (is_proposed or decision.outcome is Outcome.UNDECIDED):
+                break
+            delay = CHECK_INTERVAL if decision.obstacle is None else RETRY_BACKOFF.delay(next(retries))
+            yield Sleep(left if is_proposed else min(delay, left), decision)
+        if decision.outcome is Outcome.UNDECIDED or (is_proposed and not decision.records):
+            raise decision.obstacle or conditions.explain_wait(decision, self.clock())
+        if decision.is_strict:
+            self.check_confirmed(decision, "a majority has not confirmed the write")
+
+    def commit_write(self) -> Steps[None]:
+        """Wait for this node's disk."""
+        commit = Commit()
+        yield commit
+        if not commit.is_done:
+            raise unknown_outcome_error(f"{self.engine.store.origin.node_id} could not store the write on its disk")
+
+    def check_confirmed(self, decision: Decision, cause: str) -> None:
+        """Fail the call unless its result is safe."""
+        if decision.outcome is not Outcome.CONFIRMED:
+            own = self.engine.store.origin.node_id
+            raise unknown_outcome_error(f"{own} may no longer be the deciding member, because {cause}")
+
+
+def unknown_outcome_error(cause: str) -> LocalError:
+    """Return the error for a change that has been applied once, or not at all."""
+    return LocalError(
+        f"{cause}; the write may have taken effect, or still may, so retry it only with the same conditions",
+        reason=Reason.OUTCOME_UNKNOWN,
+    )
+
+
+def _is_applied(outcome: Result | ProtocolError) -> bool:
+    return not (isinstance(outcome, ProtocolError) or outcome.is_conflict)
+
+
+def _is_unknown(outcome: Result | ProtocolError) -> bool:
+    return isinstance(outcome, ProtocolError) and outcome.reason is Reason.OUTCOME_UNKNOWN
+
+
+def _reserve_time(deadline: float, now: float) -> float:
+    return deadline - max(MIN_ATTEMPT_SECONDS, ATTEMPT_SHARE * (deadline - now))
+
+
+def _timeout_error(name: str, rejection: ProtocolError) -> ProtocolError:
+    if rejection.reason is Reason.NO_MAJORITY:
+        return rejection
+    return LocalError(
+        f"the deciding member {name} did not accept the call in time, and nothing was changed; retry shortly "
+        f"({rejection})",
+        reason=Reason.MEMBER_UNREACHABLE,
+        retry_after=1,
+    )

@@ -1,0 +1,208 @@
+"""The deciding member's side of `strict_conditions`: a write becomes visible only once a quorum has chosen it.
+
+This is Paxos (Lamport, "Paxos Made Simple", 2001) with one slot in flight. It needs no log, because the replicated
+store has all earlier slots. A *group* is the calls that the member has decided together, and its *position* is a value
+of the Lamport clock, which serves as the ballot.
+
+1. **Reserve.** The member asks the voters for the range from its clock to about a second later. A voter refuses if it
+   has promised a part of that range to another member. The member proposes only within a quorum's ranges.
+2. **Catch up.** A voter's grant counts only once the member has fetched all writes that the voter had stored.
+3. **Hold until chosen.** Each voter holds the proposed group on its disk, outside of its store. Once a quorum does, the
+   member merges the group, gossips it, and responds. A failed condition waits for its group too.
+4. **Store the previous group.** A voter replaces the group that it holds only in the commit that stores the previous
+   chosen one, which the request carries. For a *barrier*, the voter fetches all that the member has stored instead.
+5. **Complete the newest group.** Grants report the held groups. A new member first proposes the one with the highest
+   position again, as a barrier. All others can then never be chosen.
+6. **Change the voters in two steps** (Ongaro and Ousterhout, 2014). The member writes a version that needs quorums of
+   the former and of the new voters. It drops the former ones once both have chosen a barrier under that version.
+
+The quorum that chose a group shares a voter with the quorum of any later range. That voter still holds the group, or a
+later one that was decided after it. So each group is decided on a store that has all earlier chosen groups. No timeout
+matters for that, and the choice of the deciding member only avoids duels.
+
+A voter that runs 0.9.0 can only store a group. While there is one, the member *publishes* each group as it proposes it.
+An unchosen write then loses by its clock, so no acknowledged write is lost, but a batch may take effect in part.
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from gossip_grpc.core.conditions.groups import GroupBuilder
+from gossip_grpc.core.conditions.promises import Promises
+from gossip_grpc.core.conditions.reservation import Grant, Proposal, Reservation
+from gossip_grpc.core.conditions.site_voters import VoterRules
+from gossip_grpc.core.messages import Outbox
+from gossip_grpc.core.model.promise import Group, SiteVoters
+from gossip_grpc.core.model.records import Origin, Record
+from gossip_grpc.core.replica.store import Store
+
+REFUSAL_PATIENCE = 0.1
+"""Seconds, beyond two round trips, for which a proposal that a voter has refused waits for the other voters."""
+
+QUORUM_TIMEOUT = 2.5
+"""Seconds, beyond four round trips, after which a member that gets nothing chosen counts as without a quorum."""
+
+LOST_MAJORITY_EVENT = "most voters of this site have lost their data or were removed; conditional writes may be lost"
+"""Log event: the guarantee had no majority to rest on."""
+
+
+class Proposer:
+    """Gets one node's groups chosen, one at a time.
+
+    Attributes:
+        deadline: when `advance` must be called again, unless an input comes first.
+        is_active: whether `advance` has anything to do before that.
+        proposal: the proposal in flight.
+    """
+
+    def __init__(
+        self,
+        store: Store,
+        rules: VoterRules,
+        promises: Promises,
+        reservation: Reservation,
+        groups: GroupBuilder,
+        outbox: Outbox,
+    ) -> None:
+        self.deadline = inf
+        self.is_active = False
+        self.proposal: Proposal | None = None
+        self._store = store
+        self._rules = rules
+        self._promises = promises
+        self._reservation = reservation
+        self._groups = groups
+        self._outbox = outbox
+        self._last: Proposal | None = None  # the latest proposal of this run
+        self._is_established = False  # whether that was chosen, and this node has had the role since
+        self._blocked_since = inf
+
+    def advance(self, now: float, *, is_deciding: bool) -> None:
+        """Draw the conclusions from the votes so far, and send the requests that are due."""
+        self.deadline = inf
+        if self.proposal is not None:
+            self._count_votes(self.proposal, now)
+        reserves = False
+        if not is_deciding:
+            self._end_turn(now)
+        elif self.proposal is None and (self._groups.waiting or self._blocked_since < inf or self._is_barrier_due()):
+            reserves = not self._try_propose(now)
+            self._blocked_since = min(self._blocked_since, now) if reserves or self.proposal else inf
+        self._reservation.ask_voters(self.proposal, now, reserves=reserves)
+        self.is_active = reserves
+        self.deadline = min(self.deadline, self._reservation.deadline)
+
+    def lacks_quorum(self, now: float) -> bool:
+        """Whether this node has tried for some time to get anything chosen."""
+        return now > self._blocked_since + QUORUM_TIMEOUT + 4 * self._reservation.round_trip
+
+    def list_awaited_voters(self) -> list[str]:
+        """Return the voters whose votes or grants this node is waiting for."""
+        if self.proposal is not None:
+            responders = {name for name, origin in self.proposal.votes.items() if origin}
+        else:
+            responders = {grant.voter.node_id for grant in self._reservation.list_usable_grants()}
+        return sorted({*self._rules.view.asked, *self._rules.view.founders, self._store.origin.node_id} - responders)
+
+    def _end_turn(self, now: float) -> None:
+        """Another member decides. A proposal continues only for as long as a call waits for it."""
+        self._is_established, self._blocked_since = False, inf
+        self._reservation.release_range()
+        if self.proposal is None or not self._groups.proposed:
+            self.proposal = None
+            self._groups.settle_calls(now, is_chosen=False)
+        self._groups.return_waiting_calls()
+
+    # Proposing
+
+    def _is_barrier_due(self) -> bool:
+        last, rules = self._last, self._rules
+        if last is None or not self._is_established or last.is_published != rules.view.has_old_voter:
+            return True
+        return self._store.promise.held.position > last.group.position or rules.is_change_due()
+
+    def _try_propose(self, now: float) -> bool:
+        """Propose whatever is due. Returns False if that needs more grants."""
+        self._store.clock.tick(self._store.unix_time)  # the next clocks are now known, and a range begins there
+        grants, last = self._reservation.list_usable_grants(), self._last
+        if not self._reservation.is_sufficient(grants):
+            return False
+        newest = self.select_newest([Group() if last is None else last.group, *(grant.held for grant in grants)])
+        has_old_voter = self._rules.view.has_old_voter
+        is_own = last is not None and newest is last.group and last.is_published == has_old_voter
+        if self._change_voters(grants) or not (is_own and self._is_established):
+            if not is_own or has_old_voter:  # another member may have decided since
+                self._groups.settle_calls(now, is_chosen=False)
+            self.complete_group(newest, now)
+        elif (records := self._groups.decide_calls(newest.records, now)) is not None:
+            self.propose_group(records, newest.records, now, is_barrier=False)
+            self._reservation.keep_range(now)
+        else:
+            self.deadline = self._groups.deadline
+        return not self._rules.is_change_due() or self.proposal is not None
+
+    def select_newest(self, groups: list[Group]) -> Group:
+        """Return the only group that may have been chosen without being stored. The first wins a tie."""
+        return max(groups, key=lambda group: group.position)
+
+    def complete_group(self, group: Group, now: float) -> None:
+        """Propose a group again, with its write IDs and clocks. So no store applies it twice, however old it is."""
+        self.propose_group(group.records, (), now, is_barrier=True)
+
+    def propose_group(
+        self, records: tuple[Record, ...], previous: tuple[Record, ...], now: float, *, is_barrier: bool
+    ) -> None:
+        """Begin a proposal at the next position."""
+        if is_published := self._rules.view.has_old_voter:
+            self._groups.store_group(records, now)
+            records, previous = (), records
+        group = Group(self._store.clock.tick(), records)
+        self._last = self.proposal = Proposal(group, self._rules.voters, previous, is_barrier, is_published)
+        self._is_established = False
+
+    def _change_voters(self, grants: list[Grant]) -> bool:
+        """Write the next version of the voters, if one is due. Returns whether it was."""
+        voters = self._rules.voters
+        if not self._rules.is_change_due():
+            return False
+        if voters.former:
+            # As in Raft, a version of an earlier range could still be replaced, however many voters store it.
+            self.write_voters(voters.current, voters.former)
+            return True
+        wanted = self._rules.select_voters({one.voter.node_id: one.voter for one in self._reservation.list_grants()})
+        if wanted == voters.current:
+            return False
+        if 2 * sum(grant.voter in voters.current for grant in grants) < len(voters.current):
+            self._outbox.notice(LOST_MAJORITY_EVENT, "warning")
+        self.write_voters(wanted, voters.current)
+        return True
+
+    def write_voters(self, current: tuple[Origin, ...], former: tuple[Origin, ...]) -> None:
+        """Write a version of the voters, within the reserved range."""
+        # A node that appoints itself may still meet a cluster, whose voters must then be the newer ones.
+        clock = self._store.clock.tick() if former or len(current) > 1 else 1
+        self._promises.learn_voters(SiteVoters(clock, current, former))
+
+    # Counting
+
+    def _count_votes(self, proposal: Proposal, now: float) -> None:
+        rules = self._rules
+        is_valid = proposal.voters == rules.voters
+        if is_valid and self.is_chosen(proposal):
+            self.proposal, self._is_established, self._blocked_since = None, True, inf
+            self._groups.store_group(proposal.group.records, now)
+            self._groups.settle_calls(now, is_chosen=True)
+            if proposal.voters.former:
+                self._promises.learn_voters(SiteVoters(proposal.group.position, proposal.voters.current))
+            return
+        give_up_at = proposal.refused_at + REFUSAL_PATIENCE + 2 * self._reservation.round_trip
+        if not is_valid or now >= give_up_at or (rules.view.has_old_voter and not proposal.is_published):
+            self._reservation.drop_silent_grants(proposal)
+            self.proposal = None
+        else:
+            self.deadline = give_up_at
+
+    def is_chosen(self, proposal: Proposal) -> bool:
+        """Whether a quorum holds a proposal."""
+        return self._rules.is_quorum([origin for origin in proposal.votes.values() if origin is not None])

@@ -1,0 +1,77 @@
+"""Passes over a deciding member that hangs, long before the failure detector would declare it dead.
+
+With `strict_conditions`, a wrong guess costs no data. So a node whose forwarded call is slow probes the member, and
+after a short silence writes a *withdrawn* accusation. That record leaves the member's status alone, but puts the member
+last in line (members/deciding.py).
+"""
+
+from __future__ import annotations
+
+from math import inf
+
+from gossip_grpc.core.conditions.site_voters import VoterRules
+from gossip_grpc.core.liveness.accusations import AccusationWriter
+from gossip_grpc.core.members.deciding import DecidingOrder
+from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.messages import Call, Outbox, PushRequest
+from gossip_grpc.core.model.loop_lag import LoopLagDetector
+
+MIN_SILENCE, SILENCE_PER_PAUSE = 0.7, 0.175
+"""Seconds for which a probe may stay unanswered. They grow with `acceptable_pause` beyond its default."""
+
+LAGS_PER_PROBE = 4
+"""A node that is short of CPU adds its lag this often."""
+
+MAX_TIMER_DELAY = 0.2
+"""If the timer is later than this many seconds, this node has stalled itself, and may not have read the response."""
+
+
+class Watchdog:
+    """One node's probe of the deciding member.
+
+    Attributes:
+        deadline: when `check_silence` must be called.
+    """
+
+    def __init__(
+        self,
+        membership: Membership,
+        order: DecidingOrder,
+        rules: VoterRules,
+        accusations: AccusationWriter,
+        lag: LoopLagDetector,
+        outbox: Outbox,
+        acceptable_pause: float,
+    ) -> None:
+        self.deadline = inf
+        self._membership = membership
+        self._order = order
+        self._rules = rules
+        self._accusations = accusations
+        self._lag = lag
+        self._outbox = outbox
+        self._timeout = max(MIN_SILENCE, SILENCE_PER_PAUSE * acceptable_pause)
+        self._probed = ""
+
+    def probe_member(self, name: str, now: float) -> None:
+        """Probe a member that has not responded to a call yet."""
+        if name != self._probed and self._can_replace(name):
+            self._probed, self.deadline = name, now + self._timeout + LAGS_PER_PROBE * self._lag.seconds
+            self._outbox.add(Call(self._membership.directory.peer(name), PushRequest(is_urgent=True)))
+
+    def record_response(self, name: str) -> None:
+        """A member has responded to the probe, or to any other call."""
+        if name == self._probed:
+            self._probed, self.deadline = "", inf
+
+    def check_silence(self, now: float) -> None:
+        """Pass the probed member over, because its time has run out."""
+        if now < self.deadline + MAX_TIMER_DELAY and self._can_replace(self._probed):
+            self._accusations.withdraw_accusation(self._probed, now)
+        self._probed, self.deadline = "", inf
+
+    def _can_replace(self, name: str) -> bool:
+        view = self._rules.view
+        if name != self._order.select_member() or view.has_old_voter or self._order.is_doubted(name):
+            return False
+        return self._rules.is_quorum([origin for other, origin in view.running.items() if other != name])

@@ -1,0 +1,314 @@
+"""Generates schedules for `strict_conditions`. Their faults overlap, but a majority always keeps its data."""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Callable
+
+from gossip_grpc.lab.sim.conditions.generate import KEYS, ScheduleBuilder
+from gossip_grpc.lab.sim.conditions.workload import BRIEF_PREFIX
+
+ACCOUNTS = ("ann", "bob", "cid", "dee")
+
+REAP_SECONDS = 12
+"""`reap_after` in the schedules that reap members."""
+
+
+class _StrictGenerator(ScheduleBuilder):
+    options = ""
+
+    def pick_call(self, node: str) -> str:
+        rng = self.rng
+        transfer = f"transfer {node} {' '.join(rng.sample(ACCOUNTS, 2))}"
+        guarded = f"update-if {node} {' '.join(rng.sample(['job', 'result'], 2))}"
+        freed = f"{rng.choice(['create', 'remove'])} {node} {rng.choice(['job', 'result'])}"
+        brief = f"{rng.choice(['create', 'update'])} {node} {BRIEF_PREFIX}"
+        return rng.choices([super().pick_call(node), transfer, guarded, freed, brief], [7, 7, 2, 3, 1])[0]
+
+    def add_partition(self) -> None:
+        victim, rng = self.pick_victim(), self.rng
+        side = [victim, *rng.sample(self.nodes[:-1], rng.randrange((len(self.nodes) + 1) // 2))]
+        rest = [node for node in self.nodes if node not in side]
+        groups = rng.choice([(side, "|", rest)] * 4 + [(side, ">", rest), (rest, ">", side), (side, "|", rest[:1])])
+        cut = f"cut {' '.join(groups[0])} {groups[1]} {' '.join(groups[2])}"
+        self.add_fault(cut, "heal", rng.choice([700, 3000, 8000]), victim)
+
+    def add_crash(self) -> None:
+        if (victim := self.pick_victim()) in self.disks:
+            self.add_fault(f"crash {victim} disk", f"restart {victim}", self.rng.choice([20, 500, 4000]), victim)
+
+    def add_restart(self) -> None:
+        victim = self.pick_victim()
+        self.add(f"restart {victim}", 3200)
+        self.add_fault(self.stop_gracefully(victim), f"restart {victim}", self.rng.choice([500, 3200]), victim)
+
+    def add_data_loss(self) -> None:
+        victim = self.pick_victim()
+        self.add_fault(f"crash {victim}", f"restart {victim}", self.rng.choice([20, 500, 4000]), victim)
+
+    def add_lagging_voter(self) -> None:
+        """One voter misses some writes, and then loses contact with the member that has decided them."""
+        first, lagging, *others = self.nodes
+        self.add(f"cut {lagging} | {' '.join([first, *others])}")
+        self.add_calls(5, 0, 900, [first])
+        self.now += 1000
+        self.add("heal")
+        self.nodes = [lagging, *others, first]
+        cut = f"cut {first} | {' '.join([lagging, *others])}"
+        begin, end = (f"crash {first} disk", f"restart {first}") if first in self.disks else (cut, "heal")
+        for other in others:  # gossip is slow to repair the gap
+            self.add(f"link {lagging} {other} bandwidth=20KB")
+        self.add(f"{others[0]} fill bulk 20 1KB", -500)
+        self.add_calls(5, 0, 2000, [lagging])
+        self.add_fault(begin, end, 6000, lagging)
+
+    def add_duel(self) -> None:
+        """The deciding member and its successor claim one name. The former may have the clock that is ahead.
+
+        The former is isolated, or its messages are late. Meanwhile its clock may jump, or the voters may restart.
+        """
+        rng, first, name = self.rng, self.pick_victim(), f"duel{self.now}"
+        others, lead = self.nodes[:-1], rng.choice([0, 8, 8])
+        is_ahead_early = rng.random() < 0.6
+        self.add(f"skew {first} +{lead}s", 0 if is_ahead_early else 501)
+        self.add(f"update {first} list", 200)
+        self.now += 500
+        if rng.random() < 0.35:
+            for other in others:
+                self.add(f"link {first} > {other} latency={rng.randint(3000, 4400)}ms")
+        else:
+            self.add(f"cut {first} | {' '.join(others)}")
+        self.add(f"create {first} {name}", 2)
+        for other in others if rng.random() < 0.4 and self.disks.keys() >= set(others) else ():
+            self.add(f"crash {other} disk", 5)
+            self.add(f"restart {other}", 10)
+        for after in (1000, 2500, 5000):
+            self.add(f"create {rng.choice(others)} {name}", after)
+        self.now += 8000
+        self.add(f"skew {first} -{lead}s")
+
+    def add_empty_voter(self) -> None:
+        """The only two voters that have some writes go down, and one of them returns without its data."""
+        first, wiped, *lagging = self.nodes
+        if len(lagging) == 1 and first in self.disks:
+            self.add(f"cut {lagging[0]} | {first} {wiped}")
+            self.add_calls(4, 0, 500, [first])
+            self.now += 900
+            for line in (f"crash {first} disk", f"crash {wiped}", "heal", f"restart {wiped} via {lagging[0]}"):
+                self.add(line)
+            self.add_calls(6, 3000, 7000, [wiped, *lagging])
+            self.now += 8000
+
+    def add_split_growth(self) -> None:
+        """Two nodes join the deciding member while it is partitioned from the other voters."""
+        first, *others = self.nodes
+        self.add(f"update {first} list")
+        self.now += 300
+        self.add(f"cut {first} n{self.highest + 1} n{self.highest + 2} | {' '.join(others)}")
+        for _ in range(2):
+            self.add_node(f"via {first}")
+        self.add_calls(10, 300, 7000)
+        self.now += 8000
+
+    def add_shutdown(self) -> None:
+        """All nodes stop in some order. The last one stays away, or returns without its data."""
+        if len(self.nodes) > 3 or not self.disks.keys() >= set(self.nodes):
+            return
+        *others, last = self.rng.sample(self.nodes, 3)
+        for node in others:
+            self.add_calls(3, -50, 50)
+            self.add(f"leave {node} disk")
+            self.now += self.rng.choice([0, 300, 3200])
+        self.add_calls(4, 3200, 3800, [last])
+        self.add(self.rng.choice([f"crash {last}", f"leave {last} disk"]), 4000)
+        self.now += 7500
+        for node in others:
+            self.add(f"restart {node}")
+        self.add(f"update {others[0]} linked required", 12_000)
+        self.now += 15_000
+
+    def add_exile(self, node: str, duration: int) -> None:
+        """Calls on both sides, while a node is cut off."""
+        self.add_calls(5, 0, duration, [other for other in self.nodes if other != node])
+        self.add_calls(3, 0, duration, [node])
+        self.add(f"update {node} {KEYS[0]}", duration)
+        self.add(f"update {next(other for other in self.nodes if other != node)} {KEYS[0]}", duration - 500)
+        self.now += duration + 500
+
+    def cut_off(self, node: str) -> None:
+        self.add(f"cut {node} | {' '.join(other for other in self.nodes if other != node)}")
+
+    def pick_absence(self) -> int:
+        """Return a duration, which may outlast `reap_after`."""
+        if self.rng.random() < 0.5:
+            return 9000
+        self.options = f"reap={REAP_SECONDS}s"
+        return 45_000
+
+    def add_new_disk(self) -> None:
+        """A voter gets an empty disk while it is cut off, takes a put, and restarts."""
+        victim = self.pick_victim()
+        self.add(f"crash {victim}")
+        self.cut_off(victim)
+        self.add(f"restart {victim}", 100)
+        self.add(f"{victim} put unrelated 1", 3000)
+        self.add(f"crash {victim} disk", 3500)
+        self.add(f"restart {victim}", 3600)
+        self.add_exile(victim, 9000)
+
+    def add_restore(self) -> None:
+        """A voter returns from an older backup, perhaps while it is cut off."""
+        victim = self.pick_victim()
+        self.add(f"snapshot {victim}")
+        self.add_calls(4, 0, 1000)
+        self.now += 1000
+        self.add(f"crash {victim}")
+        if self.rng.random() < 0.7:
+            self.cut_off(victim)
+        self.add(f"restore {victim}", 100)
+        self.add_exile(victim, self.pick_absence())
+
+    def add_worker(self) -> None:
+        """A non-voter, which may lack the setting, is cut off, or is the deciding member's only contact."""
+        first, *others = self.nodes
+        worker = self.add_node(self.rng.choice(["non-voter", "non-voter lenient"]))
+        self.now += self.rng.choice([100, 2000])
+        if self.rng.random() < 0.6:
+            self.cut_off(worker)
+            self.add_exile(worker, self.pick_absence())
+        else:
+            self.add(f"cut {first} | {' '.join(others)}", 2000)
+            self.add_calls(6, 2000, 8000, [worker])
+            self.add(f"update {worker} linked required", 16_000)
+            self.now += 19_000
+        self.add("heal")
+        self.now += 6000
+        self.add(f"leave {worker}")
+        self.nodes.remove(worker)
+
+    def add_fast_successor(self) -> None:
+        """The role passes to a member whose clock is ahead, just after a key with a TTL was created."""
+        first, key = self.pick_victim(), f"{BRIEF_PREFIX}{self.now}"
+        self.add(f"skew {self.nodes[0]} +3s")
+        self.add(f"create {first} {key}", 100)
+        self.add(self.stop_gracefully(first), 400)
+        for verb, after in (("update", 900), ("create", 2000), ("create", 3000)):
+            self.add(f"{verb} {self.nodes[1]} {key}", after)
+        self.now += 5000
+        self.add(f"skew {self.nodes[0]} -3s")
+
+    def add_flapping(self) -> None:
+        """Many short partitions in a row, so that the voters hold the unfinished groups of several members."""
+        for _ in range(self.rng.randint(3, 7)):
+            victim, duration = self.pick_victim(), self.rng.randint(1200, 2200)
+            self.add_calls(3, -4 * self.latency - 10, 5, [victim])
+            self.add("heal")
+            self.cut_off(victim)
+            self.add_calls(4, 0, 300)
+            self.now += duration
+
+    def add_any_fault(self, *, may_lose_data: bool = False) -> None:
+        faults: list[Callable[[], None]] = [self.add_partition] * 3 + [self.add_stall, self.add_crash] * 2
+        faults += [self.add_failing_disk, lambda: self.add_wrong_clock((5, -5, 3, 3600))]
+        self.rng.choice(faults + [self.add_data_loss] * 2 * may_lose_data)()
+
+    def add_overlapping_faults(self) -> None:
+        end = self.now
+        for _ in range(self.rng.choice([2, 3, 4])):
+            start = self.now
+            self.add_any_fault()
+            end = max(end, self.now)
+            self.now = self.rng.choice([self.rng.randint(start, self.now), self.now + 50, self.now + 1500])
+        self.now = max(end, self.now)
+
+    def add_growth(self) -> None:
+        """From three voters to five and back, with one fault at either step."""
+        rng, start = self.rng, self.now
+        has_early_fault = rng.random() < 0.6
+        self.add_calls(5, -100, 100)
+        added = [self.add_node()]
+        self.now += rng.choice([0, 0, 30, 300])
+        added.append(self.add_node())
+        if has_early_fault:
+            self.now = start + rng.choice([-1000, 1, 1, 1]) + rng.randint(0, 20 * self.latency + 300)
+            self.add_any_fault(may_lose_data=True)
+        self.now = max(self.now, start + 1000) + 9000
+        self.add_calls(5, -100, 100)
+        self.nodes = [node for node in self.nodes if node not in added]
+        for node in added:
+            self.add(f"leave {node}", rng.choice([0, 0, 30, 300]))
+        if not has_early_fault:
+            self.now += rng.choice([-1000, 0, 0, 0]) + rng.randint(0, 20 * self.latency + 100)
+            self.add_any_fault()
+        self.now += 3500
+
+    def add_shrinking(self) -> None:
+        """All but three nodes leave. Soon afterwards, two of those three must be enough."""
+        while len(self.nodes) > 3:
+            self.add_calls(3, -100, 100)
+            self.add(self.stop_gracefully(self.nodes.pop(self.rng.randrange(len(self.nodes)))))
+            self.now += self.rng.choice([0, 300, 3000])
+        self.now += 4000
+        first, *others = self.rng.sample(self.nodes, 3)
+        if others[0] in self.disks:
+            self.add(f"crash {others[0]} disk")
+            self.add(f"update {first} linked required", 6000)
+            self.now += 9200
+
+    def generate_text(self) -> list[str]:
+        rng = self.rng
+        episodes: list[Callable[[], None]] = [self.add_overlapping_faults] * 4 + [self.add_duel] * 4
+        episodes += [self.add_lagging_voter, self.add_restart, self.add_data_loss, self.add_empty_voter]
+        episodes += [*[self.add_growth] * 4, self.add_split_growth] * (self.count == 3)
+        episodes += [self.add_shutdown, self.add_worker, self.add_flapping] * 2 + [self.add_flapping] * 2
+        episodes += [self.add_new_disk, self.add_restore, self.add_broken_link, self.add_fast_successor]
+        self.now += 1000
+        for add_episode in rng.sample(episodes, rng.choice([1, 1, 1, 2])):
+            add_episode()
+            self.now += 1000
+            self.add("heal")
+            for node in self.nodes:
+                self.add(f"resume {node}")
+                self.add(f"restart {node}")
+            self.now += 9000
+        if self.count > 3 and rng.random() < 0.3:
+            self.add_shrinking()
+        self.add(f"update {rng.choice(self.nodes)} last required")
+        self.add("check", 3100)
+        # An impatient failure detector is often wrong.
+        detector = rng.choice(["", "heartbeat=500ms pause=600ms"])
+        return self.format_lines(" ".join(filter(None, ["strict=on bootstrap=2s", detector, self.options])))
+
+
+class _SitesGenerator(_StrictGenerator):
+    """Two sites of three nodes, each with keys of its own. One has faults, perhaps while the other is out of reach."""
+
+    def pick_call(self, node: str) -> str:
+        verb, _, *keys = super().pick_call(node).split()
+        return " ".join([verb, node, *(key + "shop" * (int(node[1:]) > 3) for key in keys)])
+
+    def generate_text(self) -> list[str]:
+        rng, everyone = self.rng, self.nodes
+        self.nodes, self.now = rng.choice([everyone[:3], everyone[3:]]), 15_000
+        if rng.random() < 0.6:
+            self.add("down office shop", rng.randint(-5000, 1000))
+        self.add_calls(10, -1000, 8000, everyone)
+        rng.choice([self.add_partition, self.add_stall, self.add_crash, self.add_restart, self.add_flapping])()
+        self.now += 4000
+        for line in ("heal", "up office shop"):
+            self.add(line)
+        self.now += 40_000
+        for node in ("n1", "n4"):
+            self.add(f"update {node} last{node} required")
+        self.add("check", 3100)
+        cluster, *rest = self.format_lines("strict=on profile=wan")
+        sites = ["site office n1 n2 n3", "site shop n4 n5 n6" + rng.choice(["", " non-voter"])]
+        return [cluster, *sites, "path office shop latency=20ms", *rest]
+
+
+def generate_strict_conditions(seed: int) -> str:
+    """The random schedule of a seed with `strict_conditions`, as scenario text."""
+    rng = random.Random(f"strict conditions {seed}")
+    count = rng.choice([*[3] * 10, 4, 4, 5, 5, 5, 6])
+    generator = (_SitesGenerator if count == 6 else _StrictGenerator)(rng, count, rng.choice([0.7, 1.0, 1.0]))
+    return "\n".join([f"# Random schedule {seed} with strict conditions.", *generator.generate_text(), ""])

@@ -1,0 +1,73 @@
+"""Helpers that play short scenarios of conditional writes in the simulator."""
+
+from gossip_grpc.core.conditions.changes import Change, Decision
+from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.writing.writes import PutEntry
+from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.schedule import parse
+
+A, B = Origin("a", 1), Origin("b", 1)
+STRICT = "cluster 3 strict=on"
+DISKS = "; ".join(f"at 0s disk n{number} 2ms" for number in (1, 2, 3))
+
+
+def play(text, until):
+    """Run a scenario, whose lines may also end with a semicolon."""
+    world = Simulation(parse(text.replace(";", "\n")), 1)
+    world.run_until(until)
+    return world
+
+
+def finish(world, until):
+    """Return the outcomes of the calls in their order, after checking that they agree with the data."""
+    world.run_until(until)
+    assert world.has_converged()
+    assert [*world.failures, *world.conditions.find_violations()] == []
+    return world.conditions.outcomes
+
+
+def deciding_members(world):
+    return {host.engine.conditions.order.select_member() for host in world.live_hosts()}
+
+
+def list_voters(world, name="n1"):
+    voters = world.hosts[name].store.promise.voters
+    assert not voters.former
+    return [origin.node_id for origin in voters.current]
+
+
+def wait_for_change_of_voters(world, name):
+    wait_until(world, lambda: world.hosts[name].store.promise.voters.former)
+
+
+def list_warnings(world):
+    return [notice.event for _, _, notice in world.notices]
+
+
+def decide(world, name, change, seconds=5.0, client=""):
+    host = world.hosts[name]
+    now = host.monotonic_time(world.now)
+    decision = Decision(change, now, now + seconds, client)
+    try:
+        host.engine.decide(decision, now)
+    finally:
+        world.pump(host)
+    return decision
+
+
+def act(world, lines):
+    """Carry out actions now."""
+    for line in lines.split(";"):
+        nodes = len(world.hosts) if "join" in line else 9
+        world.apply(parse(f"cluster {nodes}\nat 0s {line}").actions[0]._replace(time=world.now))
+
+
+def wait_until(world, condition, seconds=5.0):
+    deadline = world.now + seconds
+    while not condition():
+        assert world.now < deadline
+        world.run_until(world.now + 0.0005)
+
+
+def creation(key):
+    return Change([(key, None)], [PutEntry(key, "x")], [])
