@@ -249,7 +249,8 @@ class MethodTable:
                 reserve()
         except ProtocolError as error:
             self.calls[method.name] += 1
-            raise self.record_failure(error, caller) from error
+            self.record_failure(error, caller)
+            raise
 
     async def handle_unary(self, name: str, request: Request | AsyncIterator[Request], caller: Caller) -> Any:
         """Handle a call that has a single response.

@@ -134,7 +134,10 @@ class Batch(ABC, Generic[C]):
             self.start_workers()
 
     async def _run_worker(self) -> None:
-        await self.turn.run(self._handle_queued_calls())
+        try:
+            await self.turn.run(self._handle_queued_calls())
+        except asyncio.CancelledError:
+            return  # a cancelled task keeps its traceback, whose frames refer to the task
 
     async def _handle_queued_calls(self) -> None:
         queued, task = self.queued, asyncio.current_task()

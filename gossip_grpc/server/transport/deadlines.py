@@ -42,6 +42,10 @@ class Deadlines(Generic[T]):
                 timer.cancel()
                 del self._slots[number]
 
+    def close(self) -> None:
+        """Release the callback after the last item, because it may refer to this object's owner."""
+        del self._on_due
+
     def _expire_slot(self, number: float) -> None:
         items, _ = self._slots.pop(number)
         for item in items:

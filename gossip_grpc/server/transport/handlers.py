@@ -235,8 +235,7 @@ class UnknownMethodHandler(grpc.GenericRpcHandler):
             try:
                 self._methods.find(name)
             except ProtocolError as error:
-                failure = error
-                await _abort(context, failure)
+                await _abort(context, _strip_traceback(error))
 
         return grpc.stream_stream_rpc_method_handler(unknown)
 

@@ -152,6 +152,7 @@ class _ServerPipeline(Batch[_PipelinedCall]):
         """Cancel all open calls, and leave the fair queue."""
         for name in list(self._open):
             self._cancel_by_id(name)
+        self._deadlines.close()
         self._reading.close()
         self.turn.close()
 

@@ -60,9 +60,10 @@ def unpack_package(commit: str, folder: Path) -> Path:
     return tree
 
 
-def run_script(tree: Path, script: str, *arguments: object) -> Results:
+def run_script(tree: Path, script: str, *arguments: object, **variables: str) -> Results:
     """Run a script of this folder on the package in `tree`."""
     environment = {name: value for name, value in os.environ.items() if not name.startswith(("GOSSIP_", "COV"))}
+    environment |= variables
     command = [sys.executable, str(FOLDER / script), *map(str, arguments)]
     options: dict[str, Any] = {
         "cwd": tree,
@@ -108,6 +109,16 @@ def compare_nodes(old: Path, new: Path, linger: float = LINGER) -> tuple[list[Di
     with ThreadPoolExecutor() as pool:
         before, after = pool.map(lambda run: run_script(*run), runs)
     return list(find_differences(before, after)), after
+
+
+def compare_engines(tree: Path) -> list[Difference]:
+    """Return how daemons with the nghttp2 engine differ from those with grpcio."""
+    with ThreadPoolExecutor() as pool:
+        runs = [
+            pool.submit(run_script, tree, "node_calls.py", 0, *free_ports(6), GOSSIP_CLIENT_ENGINE=engine)
+            for engine in ("grpcio", "nghttp2")
+        ]
+    return list(find_differences(runs[0].result(), runs[1].result()))
 
 
 def compare_channels(old: Path, new: Path) -> tuple[list[Difference], list[Difference]]:

@@ -60,6 +60,14 @@ def test_the_working_tree_gives_the_results_of_the_last_release_and_of_a_plain_c
         pytest.fail(report)
 
 
+@pytest.mark.long
+def test_the_engines_differ_only_in_their_names():
+    differences = compare.compare_engines(ROOT)
+    others = [one for one in differences if (one.expected, one.found) != ("grpcio", "nghttp2")]
+    assert not others, describe_differences(others)
+    assert differences, "both runs have used the same engine"
+
+
 @pytest.mark.soak
 def test_the_comparison_finds_six_breaks_of_0_8_0(tmp_path):
     old, new = (compare.unpack_package(RELEASES[name], tmp_path) for name in ("0.7.0", "0.8.0"))

@@ -148,6 +148,16 @@ async def test_a_client_may_ping_after_each_response(client):
     assert not client.is_closed
 
 
+async def test_a_client_may_ping_after_each_part_of_a_long_response(engine, node):
+    await node.kv.put("k", bytes(100_000))
+    async with connect(node.client_address, window=1_000) as client:
+        client.send(call(1, "Get", GET))
+        for size in range(1_000, 10_000, 1_000):
+            await client.read_until(lambda size=size: len(client.bodies[1]) == size)
+            assert not client.is_closed
+            client.send(frame(PING, payload=bytes(8)) + window_update(1, 1_000))
+
+
 async def test_a_connection_without_a_handshake_is_closed(engine, monkeypatch):
     monkeypatch.setattr(listeners, "HANDSHAKE_TIMEOUT", 0.1)
     monkeypatch.setattr(listeners, "KEEPALIVE_TIME", 3600)

@@ -8,8 +8,10 @@ because libnghttp2 ends a connection at the first invalid one, and the states of
 
 import asyncio
 import contextlib
+import gc
 import gzip
 import random
+import weakref
 
 import pytest
 from structlog.testing import capture_logs
@@ -92,6 +94,7 @@ async def run_connection(rng, node, group):
     others = set(group.connections)
     async with connect(node.client_address, window=rng.choice([0, 20, 65_535, 1 << 20])) as client:
         [connection] = group.connections - others
+        session = weakref.ref(connection._session)
         reading, unsent = asyncio.create_task(client.read_until()), b""
         for piece in generate_input(rng):
             unsent += piece
@@ -109,6 +112,15 @@ async def run_connection(rng, node, group):
         connection.resume_writing()
         await reading
     await until(lambda: group.connections == others)
+    return session
+
+
+@pytest.fixture(autouse=True)
+def without_garbage_collection():
+    """The daemon freezes long-lived objects, so a cycle would keep a closed connection in memory forever."""
+    gc.disable()
+    yield
+    gc.enable()
 
 
 @pytest.mark.no_cover
@@ -120,7 +132,7 @@ async def test_random_frames_harm_no_other_client_and_leave_nothing_behind(nghtt
             await node.kv.put("k", bytes(70_000))
             group, clients = node._servers._open[0].group, node.running.clients
             for number, seed in enumerate(schedules):
-                await run_connection(random.Random(seed), node, group)
+                session = await run_connection(random.Random(seed), node, group)
                 bystander.send(call(2 * number + 1, "Put", put(key="bystander")))
                 assert await bystander.read_outcome(2 * number + 1) == "OK", seed
                 assert crashes + [line for line in log if line["log_level"] == "error"] == [], seed
@@ -132,3 +144,4 @@ async def test_random_frames_harm_no_other_client_and_leave_nothing_behind(nghtt
                 ), seed
                 assert not any(client.lanes or client.streams for client in clients.list_busiest()), seed
                 assert not group.dispatcher.tables[0].admission._permits, seed
+                await until(lambda session=session: session() is None)

@@ -126,8 +126,8 @@ async def _run_handler(serve: Callable[[None, Stream], Awaitable[bytes | None]],
         if response is not None and len(response) > SMALL_MESSAGE_BYTES:  # its permit is released when this task ends
             del response
             await stream.session.wait_sent(stream)
-    except grpc.aio.AbortError:
-        pass
+    except (grpc.aio.AbortError, asyncio.CancelledError):
+        pass  # a cancelled task keeps its traceback, whose frames refer to the task and to the connection
     except Exception as error:  # noqa: BLE001  the caller must get a status
         get_logger().error("handler failed", error=repr(error), exc_info=error)
         stream.fail(grpc.StatusCode.INTERNAL, "internal error; see the node's log")

@@ -243,10 +243,13 @@ class Session:
     def take_output(self, max_bytes: int) -> bytes:
         """Return the frames that flow control allows."""
         h2 = self._h2
+        unsent_bytes = h2.queued_body_size()
         try:
             data = h2.data_to_send(max_bytes)
         except ngh2.ConnectionStateError:  # after a fatal error in the input
             return b""
+        if h2.queued_body_size() < unsent_bytes:  # clients measure the bandwidth with pings throughout a long response
+            self._lifetime.has_responded = True
         self._handle_events(0.0)  # sending only closes streams
         if self._writers:
             for stream_id in [each for each in self._writers if not h2.queued_body_size(each)]:
