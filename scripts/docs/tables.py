@@ -271,7 +271,7 @@ def log_events() -> Rows:
     fields: dict[tuple[int, str], set[str]] = {}
     for path in (ROOT / "gossip_grpc").rglob("*.py"):
         parts = path.relative_to(ROOT).with_suffix("").parts
-        if parts[1] in ("client", "cli", "lab", "gen", "integrations", "limiter"):
+        if parts[1] in ("client", "cli", "lab", "gen", "host_node", "integrations", "limiter"):
             continue
         for call in ast.walk(ast.parse(path.read_text(encoding="utf-8"))):
             if isinstance(call, ast.Call) and call.args and (level := _level(call)) in _LEVELS:

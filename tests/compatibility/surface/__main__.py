@@ -30,6 +30,11 @@ def _git(*command: str) -> list[str]:
     return done.stdout.splitlines()
 
 
+def _read_facts(commit: str) -> list[str]:
+    """The second path is that of the releases up to 0.9.0."""
+    return _git("show", f"{commit}:{FACTS.relative_to(ROOT)}") or _git("show", f"{commit}:tests/surface/facts.txt")
+
+
 def _promised() -> list[str]:
     """The facts of all releases, and of the base commit."""
     facts = FIRST_FACTS.read_text(encoding="utf-8").splitlines()
@@ -38,12 +43,12 @@ def _promised() -> list[str]:
         return facts + FACTS.read_text(encoding="utf-8").splitlines()
     name = FACTS.relative_to(ROOT)
     for version, commit in RELEASES.items():
-        released = _git("show", f"{commit}:{name}")
+        released = _read_facts(commit)
         if not released and commit != FIRST:
             sys.exit(f"git knows no {name} of version {version}: fetch the whole history")
         facts += released
     base = subprocess.run([ROOT / ".ci" / "base"], capture_output=True, text=True, check=True).stdout.strip()
-    return facts + _git("show", f"{base}:{name}")
+    return facts + _read_facts(base)
 
 
 def main() -> int:
