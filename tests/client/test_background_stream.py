@@ -21,6 +21,7 @@ from tests.client import proxy
 from tests.client.fake_node import FakeNode, Fault, serving
 from tests.support.nodes import config, threads, until, wait_until
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 Code = grpc.StatusCode
 WATCH, HOLD = kv_pb2.KeyValueServiceWatchRequest, discovery_pb2.DiscoveryServiceHoldRequest
@@ -131,7 +132,7 @@ def test_a_stream_retries_until_the_nodes_have_reloaded_a_new_token(
 def test_a_stream_fails_if_its_token_stays_unknown(
     node: FakeNode, watch: Callable[..., list[str]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(streams, "TOKEN_PROPAGATION_TIMEOUT", 0.2)
+    shorten(monkeypatch, streams, "TOKEN_PROPAGATION_TIMEOUT", 0.2)
     answers(node, WATCH, [UNKNOWN_TOKEN])
     with pytest.raises(PermissionDeniedError, match="the token is not in the access file"):
         watch(node.address, 1, threading.Event())
@@ -163,8 +164,8 @@ def hold_by_thread(address: str) -> None:
 @pytest.fixture(params=["blocking", "asyncio"])
 def held(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> Callable[[str], object]:
     """Registers an instance with either kind of client, until a node ends the registration."""
-    monkeypatch.setattr(background_stream, "RECONNECT_DELAY", 0.01)
-    monkeypatch.setattr(background_stream, "REJECTED_BACKOFF", 0.01)
+    shorten(monkeypatch, background_stream, "RECONNECT_DELAY", 0.01)
+    shorten(monkeypatch, background_stream, "REJECTED_BACKOFF", 0.01)
     return hold_by_thread if request.param == "blocking" else lambda address: asyncio.run(hold(address))
 
 
@@ -322,7 +323,7 @@ async def test_a_client_does_not_write_to_another_cluster_that_took_over_its_add
     async with AsyncExitStack() as stack:
         async with named("home", "127.0.0.1:0") as home:
             await home.wait_ready()
-            client = await stack.enter_async_context(AsyncClient(home.client_address, timeout=DEADLINE))
+            client = await stack.enter_async_context(AsyncClient(home.client_address, timeout=CALL_TIMEOUT))
             async with aclosing(client.kv.watch()) as events:
                 await anext(events)
         async with named("other", client.address) as other:

@@ -9,6 +9,7 @@ from gossip_grpc.embedding.blocking import MAX_EVENTS_PER_HANDOVER
 from gossip_grpc.watch import log
 from tests.support.nodes import config, wait_until
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 
 def test_a_blocking_node_reads_a_bounded_number_of_events_ahead():
@@ -35,7 +36,7 @@ def test_a_watch_changes_its_pace_without_a_visible_event(monkeypatch):
 
     monkeypatch.setattr(pacing.ReadPacer, "on_message", toggle_pace)
     monkeypatch.setattr(log, "ResponseBatcher", lambda *args: intervals.append(args[-1]) or create_batcher(*args))
-    with BlockingNode(config()) as node, Client(node.client_address, timeout=DEADLINE) as client:
+    with BlockingNode(config()) as node, Client(node.client_address, timeout=CALL_TIMEOUT) as client:
         watch = client.kv.watch()
         assert watch.read(DEADLINE).kind == "current"
         for key in "abcde":

@@ -24,6 +24,7 @@ from tests.client.facade import CALLERS, Facade, running
 from tests.support.nodes import config
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 TINY = (5e-324, 1e-10, 1e-4)
 HUGE = (2**31, 1e10, 2**53 - 1, 2**63, sys.float_info.max, 10**400)
@@ -142,6 +143,6 @@ async def test_an_upload_that_grpc_cancels_raises_a_client_error(node, monkeypat
         yield
 
     monkeypatch.setattr("gossip_grpc.client.calls.RequestStream.from_start", fail)
-    async with AsyncClient(node.client_address, timeout=DEADLINE) as client:
+    async with AsyncClient(node.client_address, timeout=CALL_TIMEOUT) as client:
         with pytest.raises(UnavailableError, match="interrupted"):
             await client.kv.put_many({"key": "value"})

@@ -26,6 +26,7 @@ from tests.support import processes
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
@@ -37,7 +38,7 @@ def client_of(kind: type, *addresses: str, **options: Any) -> Any:
 @both_clients
 async def test_the_breaker_rejects_calls_until_a_background_probe_finds_a_node(kind: type) -> None:
     addresses = free_ports(2)
-    async with client_of(kind, *addresses, fail_fast=True, timeout=DEADLINE) as client:
+    async with client_of(kind, *addresses, fail_fast=True, timeout=CALL_TIMEOUT) as client:
         with pytest.raises(UnavailableError) as first:
             await client.kv.put("key", "1")
         assert [attempt.address for attempt in first.value.attempts] == addresses
@@ -86,8 +87,8 @@ def test_the_breaker_delays_probes_that_mislead_and_lets_a_call_through_if_none_
 async def test_a_client_leaves_a_partitioned_node_with_its_streams_once_a_better_one_exists(
     kind: type, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
+    shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.02)
+    shorten(monkeypatch, node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses = free_ports(2)
     async with Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone:
         await alone.wait_ready()
@@ -111,14 +112,14 @@ async def test_a_client_leaves_a_partitioned_node_with_its_streams_once_a_better
 async def test_a_client_leaves_a_partitioned_node_only_with_its_session_unless_it_is_asked_to(
     kind: type, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
+    shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.02)
+    shorten(monkeypatch, node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses = free_ports(2)
     async with (
         Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,
-        client_of(kind, *addresses, timeout=DEADLINE) as writer,
-        client_of(kind, *addresses, timeout=DEADLINE) as idle,
-        client_of(kind, *addresses, timeout=DEADLINE, prefer_in_sync=True) as asked,
+        client_of(kind, *addresses, timeout=CALL_TIMEOUT) as writer,
+        client_of(kind, *addresses, timeout=CALL_TIMEOUT) as idle,
+        client_of(kind, *addresses, timeout=CALL_TIMEOUT, prefer_in_sync=True) as asked,
     ):
         await alone.wait_ready()
         await asyncio.gather(writer.counter.add("n"), asked.counter.add("n"), idle.status())
@@ -142,7 +143,7 @@ async def test_a_put_moves_a_client_if_it_overrides_all_writes_that_the_other_no
     async with (
         Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,
         Node(config("better", client_listen=addresses[1])) as better,
-        client_of(kind, *addresses, timeout=DEADLINE) as client,
+        client_of(kind, *addresses, timeout=CALL_TIMEOUT) as client,
     ):
         await alone.wait_ready()
         await alone.kv.put("other", "x")
@@ -191,10 +192,10 @@ async def test_a_client_does_not_move_while_a_call_is_under_way(
 
 
 async def test_a_limiter_returns_to_its_first_address(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
+    shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.02)
     first, second = free_ports(2)
     async with Node(config("b", client_listen=second)), asyncio.timeout(DEADLINE):
-        with AsyncClient([first, second]).counter.limiter(timeout=DEADLINE) as limiter:
+        with AsyncClient([first, second]).counter.limiter(timeout=CALL_TIMEOUT) as limiter:
             await limiter.hit_async("k", 10**6, 10**7)
             async with Node(config("a", client_listen=first)) as returned:  # not joined, so it sees only its own hits
                 while not await returned.counter.get("k", window=10**7):
@@ -298,8 +299,8 @@ async def test_a_mirror_starts_from_its_cache_file_and_ignores_a_damaged_one(
 async def test_a_cache_file_is_retried_and_restored_and_its_age_counts_from_the_last_sync(
     kind: type, tmp_path: Path, caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(mirror_cache, "SAVE_INTERVAL", 0.01)
-    monkeypatch.setattr(mirror_cache, "CONFIRM_INTERVAL", 0.01)
+    shorten(monkeypatch, mirror_cache, "SAVE_INTERVAL", 0.01)
+    shorten(monkeypatch, mirror_cache, "CONFIRM_INTERVAL", 0.01)
     path, yesterday = tmp_path / "missing" / "cache", time.time() - 86_400
 
     async def read_offline_age() -> float:
@@ -323,8 +324,8 @@ async def test_a_cache_file_is_retried_and_restored_and_its_age_counts_from_the_
 
 
 async def test_the_xds_catalog_and_a_template_leave_a_partitioned_node(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
+    shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.02)
+    shorten(monkeypatch, node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses, changed = free_ports(2), asyncio.Event()
     async with (
         Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,

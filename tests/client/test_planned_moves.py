@@ -17,21 +17,22 @@ from tests.client.balancer import balance
 from tests.client.facade import Facade
 from tests.support.nodes import agree, cluster, config, read_into, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 
 
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch):
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", 0.1)
+    shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.05)
+    shorten(monkeypatch, stream_moves, "OVERLAP_PERIOD", 0.1)
     monkeypatch.setattr(stream_moves, "TRIAL_TIMEOUT", DEADLINE)
-    monkeypatch.setattr(stream_moves, "RENEWAL_RETRY_INTERVAL", 0.05)
+    shorten(monkeypatch, stream_moves, "RENEWAL_RETRY_INTERVAL", 0.05)
     monkeypatch.setattr(connector, "CREDENTIALS_POLL_INTERVAL", 0.0)
-    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.05)
+    shorten(monkeypatch, certificates, "CREDENTIALS_POLL_INTERVAL", 0.05)
     for name in ("MIN_TOLERATED_DELAY", "MAX_TOLERATED_DELAY"):  # a busy machine must not cause a move
         monkeypatch.setattr(heartbeats, name, DEADLINE)
-    monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
+    shorten(monkeypatch, heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
     monkeypatch.setattr(heartbeats, "MIN_REBALANCED_CLIENTS", 1)
 
 
@@ -46,7 +47,7 @@ def grant(token, **prefixes):
 
 
 async def open_mirroring_client(stack, address, **options):
-    client = await stack.enter_async_context(AsyncClient(address, timeout=DEADLINE, **options))
+    client = await stack.enter_async_context(AsyncClient(address, timeout=CALL_TIMEOUT, **options))
     await stack.enter_async_context(client.kv.mirror("flags/"))
     return client
 

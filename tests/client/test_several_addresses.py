@@ -33,6 +33,7 @@ from tests.client.fake_node import FakeNode, Fault, serving
 from tests.support.nodes import wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 T = TypeVar("T")
 
@@ -453,7 +454,10 @@ def test_a_watch_of_a_single_node_resumes_when_the_node_is_back() -> None:
 
 
 def test_a_watch_fails_immediately_if_the_connection_is_refused() -> None:
-    with Client(closed_port(), timeout=DEADLINE) as client, pytest.raises(UnavailableError, match="connection refused"):
+    with (
+        Client(closed_port(), timeout=CALL_TIMEOUT) as client,
+        pytest.raises(UnavailableError, match="connection refused"),
+    ):
         next(client.kv.watch())
 
 

@@ -9,6 +9,7 @@ from gossip_grpc.client.transport.stream_liveness import StreamLiveness
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import DiscoveryServiceHoldRequest
 from gossip_grpc.gen.gossip.v1.kv_pb2 import KeyValueServiceWatchRequest, KeyValueServiceWatchResponse
 from tests.support.nodes import config, until
+from tests.support.timing import shorten
 
 
 def test_silence_counts_only_while_the_reader_waits_and_a_slow_link_gets_more_time():
@@ -37,7 +38,7 @@ def test_a_silent_registration_stays():
 
 
 async def test_a_mirror_is_stale_while_its_callback_blocks_and_survives_any_exception(monkeypatch):
-    monkeypatch.setattr(callback_delay, "MAX_DELAY", 0.05)
+    shorten(monkeypatch, callback_delay, "MAX_DELAY", 0.05)
     released = asyncio.Event()
 
     async def on_change(*_):

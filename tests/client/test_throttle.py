@@ -15,6 +15,7 @@ from gossip_grpc.gen.gossip.v1 import kv_pb2
 from tests.client.fake_node import Fault, serving_async
 from tests.support.nodes import config
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 GET = kv_pb2.KeyValueServiceGetRequest
 
@@ -68,7 +69,7 @@ def test_rejected_credentials_are_probed_by_one_call_at_a_time_until_they_work()
 
 
 async def test_a_call_after_a_full_queue_is_not_sent_before_the_retry_delay():
-    async with serving_async() as node, AsyncClient(node.address, retries=False, timeout=DEADLINE) as client:
+    async with serving_async() as node, AsyncClient(node.address, retries=False, timeout=CALL_TIMEOUT) as client:
         node.answers[GET] = Fault(grpc.StatusCode.RESOURCE_EXHAUSTED, "full", "QUEUE_LIMIT", retry_after=3000)
         for timeout in (DEADLINE, 0.05):
             with pytest.raises(ResourceExhaustedError, match=r"^full$") as raised:

@@ -30,6 +30,7 @@ from tests.discovery.test_dns import query
 from tests.support.nodes import agree, config, until, wait_until
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 from tests.web.test_http import ask as ask_http
 
 
@@ -330,7 +331,7 @@ def test_a_slow_watcher_gets_the_current_list_and_then_the_error():
 
 
 async def test_a_watcher_that_blocks_its_event_loop_skips_outdated_lists(monkeypatch):
-    monkeypatch.setattr("gossip_grpc.client.streaming.service_watches.CATCH_UP_PAUSE", 0.2)
+    shorten(monkeypatch, "gossip_grpc.client.streaming.service_watches.CATCH_UP_PAUSE", 0.2)
     with BlockingNode(config()) as node:
         async with AsyncClient(node.client_address) as client, client.watch_service("web") as watch:
             assert await watch.read(DEADLINE) == []

@@ -52,6 +52,7 @@ from tests.support.callers import Caller
 from tests.support.nodes import config, servicers, settle, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.timing import CALL_TIMEOUT, shorten
 from tests.web.test_http import ask as ask_http
 
 
@@ -476,7 +477,7 @@ async def test_a_listing_continues_across_pages(node: Node) -> None:
 
 @pytest.mark.parametrize("error", [NotReadyError("not now"), ZeroDivisionError()], ids=repr)
 async def test_a_failed_write_is_retried(monkeypatch: pytest.MonkeyPatch, error: Exception) -> None:
-    monkeypatch.setattr("gossip_grpc.discovery.registrations.WRITE_RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, "gossip_grpc.discovery.registrations.WRITE_RETRY_INTERVAL", 0.01)
     async with Node(config("a")) as node:
         await node.wait_ready()
         await node.renew("web", 8080)
@@ -907,7 +908,7 @@ DB = 'name = "db"\nport = 5432'
 @pytest.fixture
 async def following(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Node, Path]]:
     """A node, and the file with the service that it has registered."""
-    monkeypatch.setattr("gossip_grpc.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
+    shorten(monkeypatch, "gossip_grpc.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
     file = tmp_path / "services.toml"
     async with Node(config("a", services_file=definitions_at(file, DB))) as node:
         await seen(node, "db", at(5432))
@@ -1073,7 +1074,7 @@ async def test_a_node_whose_name_cannot_be_looked_up_yet_registers_its_services_
         return found
 
     monkeypatch.setattr("gossip_grpc.discovery.default_address.look_up", look_up)
-    monkeypatch.setattr("gossip_grpc.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
+    shorten(monkeypatch, "gossip_grpc.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
     path = definitions_at(tmp_path / "services.toml", DB)
     async with Node(config("a", services_file=path, advertise="pod.example:7946")) as node:
         await until_logged(caplog, "host pod.example has no usable IP address")
@@ -1116,7 +1117,7 @@ def health_server() -> tuple[grpc.Server, int]:
 
 def test_a_grpc_channel_follows_the_instances_of_a_service() -> None:
     servers = [health_server() for _ in range(2)]
-    with BlockingNode(config("a")) as node, Client(node.client_address, timeout=DEADLINE) as client:
+    with BlockingNode(config("a")) as node, Client(node.client_address, timeout=CALL_TIMEOUT) as client:
         node.wait_ready()
         with client.channel("web") as channel:
             stub: Any = health_pb2_grpc.HealthStub(channel)
@@ -1143,7 +1144,7 @@ def test_a_channel_reports_that_its_service_has_no_instances() -> None:
 
 async def test_an_asyncio_channel_follows_the_instances_too() -> None:
     servers = [health_server() for _ in range(2)]
-    async with Node(config("a")) as node, AsyncClient(node.client_address, timeout=DEADLINE) as client:
+    async with Node(config("a")) as node, AsyncClient(node.client_address, timeout=CALL_TIMEOUT) as client:
         await node.wait_ready()
         await node.renew("web", servers[0][1])
         async with client.channel("web") as channel:

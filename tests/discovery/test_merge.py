@@ -16,6 +16,7 @@ from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from tests.support.callers import Caller
 from tests.support.nodes import agree, cluster, config, read_into, servicers, until, wait_until
+from tests.support.timing import shorten
 
 REMOTE = "192.0.2.7"
 
@@ -96,7 +97,7 @@ async def test_a_renewal_at_any_node_replaces_the_previous_one(monkeypatch):
         await until(lambda: not len(b.registry))
         await agree(a, b)
         assert listed(a, b) == "gone"
-        monkeypatch.setattr(registrations, "RECONNECT_GRACE_PERIOD", 0.01)
+        shorten(monkeypatch, registrations, "RECONNECT_GRACE_PERIOD", 0.01)
         await a.renew("web", 80, ttl=3600)
         await agree(a, b)
         await b.renew("web", 80, ttl=2)
@@ -106,7 +107,7 @@ async def test_a_renewal_at_any_node_replaces_the_previous_one(monkeypatch):
 
 
 async def test_an_instance_that_is_renewed_at_two_nodes_outlives_the_second(monkeypatch):
-    monkeypatch.setattr(registrations, "RECONNECT_GRACE_PERIOD", 0.01)
+    shorten(monkeypatch, registrations, "RECONNECT_GRACE_PERIOD", 0.01)
     async with cluster(2) as (a, b):
         for node in (a, b):
             await node.renew("web", 80, ttl=3600)

@@ -19,6 +19,7 @@ import pytest
 from gossip_grpc import AsyncClient, GossipError, Session
 from tests.support.ports import free_ports, stop_listening
 from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.timing import CALL_TIMEOUT
 
 REMOTE = "192.0.2.1"
 """The instances seem to run on another machine. They have no checks, so nothing connects to it."""
@@ -116,7 +117,7 @@ class Workload:
         return [one for one in self.servers if one.stopping == math.inf]
 
     def connect(self, *, sessions=False):
-        return AsyncClient(self.for_servers.address, sessions=sessions, timeout=DEADLINE)
+        return AsyncClient(self.for_servers.address, sessions=sessions, timeout=CALL_TIMEOUT)
 
     async def renew(self, server):
         async with self.connect(sessions=True) as client:

@@ -19,6 +19,7 @@ from gossip_grpc.server.running_node import RunningNode
 from tests.client.facade import running
 from tests.support.nodes import config, wait_until
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 YEAR = 365 * 86_400
 
@@ -82,7 +83,7 @@ async def test_a_write_waits_for_the_disk_unless_memory_is_enough(
         monkeypatch.setattr(RunningNode, "wait_durable", lambda *_: asyncio.Event().wait())
         with pytest.raises(DeadlineError):
             await node.api.counter.add("c", timeout=0.05)
-        await node.api.counter.add("c", durability="memory", timeout=DEADLINE)
+        await node.api.counter.add("c", durability="memory", timeout=CALL_TIMEOUT)
 
 
 async def test_a_loop_of_reads_lets_other_tasks_run() -> None:
@@ -122,7 +123,7 @@ def test_another_thread_never_sees_half_of_a_batch(existed: bool, monkeypatch: p
 
 
 def test_a_blocked_node_thread_delays_no_read_and_skips_a_write_that_timed_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.embedding.blocking.GRACE_PERIOD", 0.01)
+    shorten(monkeypatch, "gossip_grpc.embedding.blocking.GRACE_PERIOD", 0.01)
     blocked, resume = threading.Event(), threading.Event()
 
     def block() -> None:

@@ -30,6 +30,7 @@ from tests.integrations.app_servers import DAY, avoid_midnight, eventually
 from tests.limiter.host_nodes import run_nodes_in_threads
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 OpenStorage = Callable[..., Any]
 THREE_A_DAY = parse("3/day")
@@ -38,7 +39,7 @@ THREE_A_DAY = parse("3/day")
 @pytest.fixture(autouse=True)
 def open_storage(monkeypatch: pytest.MonkeyPatch) -> Iterator[OpenStorage]:
     avoid_midnight()
-    monkeypatch.setattr(holder, "SUPERVISION_INTERVAL", 0.05)
+    shorten(monkeypatch, holder, "SUPERVISION_INTERVAL", 0.05)
     run_nodes_in_threads(monkeypatch)
     with ExitStack() as stack:
 
@@ -308,7 +309,7 @@ async def test_hits_that_are_cleared_during_an_outage_are_not_reported_after_it(
 def test_a_hung_seed_delays_only_the_first_request_and_fails_none(
     open_storage: OpenStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossip_grpc.host_node.node.LAST_SYNC_TIMEOUT", 0.01)
+    shorten(monkeypatch, "gossip_grpc.host_node.node.LAST_SYNC_TIMEOUT", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         uri = f"gossip+embedded://127.0.0.1:{silent.getsockname()[1]}?bootstrap_window=600&data_dir={tmp_path}"
         started = time.monotonic()

@@ -23,6 +23,7 @@ from tests.integrations.app_servers import eventually, serve
 from tests.support import processes
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 
 class ChatUser:
@@ -134,7 +135,7 @@ async def test_async_managers_use_an_existing_node_or_client_and_leave_it_open(n
 async def test_servers_work_alone_until_their_node_starts(
     caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(managers, "RESUBSCRIBE_INTERVAL", 0.05)
+    shorten(monkeypatch, managers, "RESUBSCRIBE_INTERVAL", 0.05)
     address = closed_port()
     blocking, blocking_packets = create_server(GossipManager(address, timeout=0.3))
     asynchronous, async_packets = create_server(AsyncGossipManager(address, timeout=0.3))
@@ -249,9 +250,9 @@ def test_an_async_manager_emits_from_one_short_event_loop_after_another(
     write_only: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(managers, "EMIT_TIMEOUT", DEADLINE)
-    monkeypatch.setattr(managers, "EXIT_TIMEOUT", 0.1)
+    shorten(monkeypatch, managers, "EXIT_TIMEOUT", 0.1)
     config = Config(node_id="late", peer_listen="127.0.0.1:0", client_listen=closed_port())
-    client = AsyncClient(config.client_listen, timeout=DEADLINE)
+    client = AsyncClient(config.client_listen, timeout=CALL_TIMEOUT)
     manager = AsyncGossipManager(client, write_only=write_only)
     if not write_only:
         asyncio.run(socketio.AsyncServer(async_mode="asgi", client_manager=manager).emit("news", "lost with its loop"))

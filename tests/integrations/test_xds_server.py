@@ -23,6 +23,7 @@ from gossip_grpc.integrations.xds.server import ADS_SERVICE, MAX_SUBSCRIPTIONS, 
 from tests.support import networks
 from tests.support.nodes import until
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 
 @asynccontextmanager
@@ -94,7 +95,7 @@ async def test_a_new_server_does_not_empty_the_endpoints_of_a_reconnecting_clien
 async def test_a_reconnecting_client_learns_of_an_empty_service_after_the_grace_period(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(catalog_module, "RECOVERY_GRACE_PERIOD", 0.5)
+    shorten(monkeypatch, catalog_module, "RECOVERY_GRACE_PERIOD", 0.5)
     async with open_stream(node.client_address) as call:
         await call.write(DiscoveryRequest(type_url=ENDPOINTS_TYPE, resource_names=["web"], version_info="7"))
         assert await read_ports(call) == set()
@@ -168,7 +169,7 @@ def served_ports(catalog: EndpointCatalog) -> set[int] | None:
 async def test_out_of_sync_missing_instances_stay_while_new_and_draining_ones_are_applied(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(catalog_module, "RECOVERY_GRACE_PERIOD", 0.01)
+    shorten(monkeypatch, catalog_module, "RECOVERY_GRACE_PERIOD", 0.01)
     catalog = EndpointCatalog(lambda: None)
     for report, expected in (
         (make_report(SyncStatus.IN_SYNC, 5, 1, 2, 3, 4), {1, 2, 3, 4}),

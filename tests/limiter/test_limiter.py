@@ -31,6 +31,7 @@ from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import eventually
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 YEAR = 366 * 86_400
 
@@ -44,7 +45,7 @@ def node(monkeypatch):
 
 
 def open_limiter(address, **options):
-    return Client(address).counter.limiter(timeout=DEADLINE, **options)
+    return Client(address).counter.limiter(timeout=CALL_TIMEOUT, **options)
 
 
 def count_writes(node):
@@ -57,7 +58,7 @@ def test_limiters_plain_calls_and_the_node_itself_share_an_exact_limit(node, sli
     with ExitStack() as stack, ThreadPoolExecutor(8) as pool:
         callers = [stack.enter_context(open_limiter(node.client_address)).hit for _ in range(3)] * 2
         callers += [
-            stack.enter_context(Client(node.client_address, timeout=DEADLINE)).counter.limit,
+            stack.enter_context(Client(node.client_address, timeout=CALL_TIMEOUT)).counter.limit,
             node.counter.limit,
         ]
         admitted = pool.map(lambda hit: sum(bool(hit("k", 500, YEAR, 1, sliding)) for _ in range(120)), callers)
@@ -114,7 +115,7 @@ def test_a_hit_that_interrupts_another_one_counts_too(node, monkeypatch):
 
 @pytest.mark.usefixtures("batch_early")
 async def test_a_reset_reaches_a_limiter_that_rejects_by_itself(node):
-    with AsyncClient(node.client_address).counter.limiter(timeout=DEADLINE) as limiter:
+    with AsyncClient(node.client_address).counter.limiter(timeout=CALL_TIMEOUT) as limiter:
         assert sum([bool(await limiter.hit_async("k", 3, YEAR)) for _ in range(300)]) == 3
         node.counter.reset("k", window=YEAR)
         await eventually(lambda: any(limiter.hit("k", 3, YEAR) for _ in range(50)))
@@ -186,7 +187,7 @@ def test_closing_reports_the_hits_of_an_outage_or_logs_their_loss(caplog, monkey
     address = closed_port()
     early, late = open_limiter(address), open_limiter(address)
     assert (early.hit("k", 9, YEAR, 3).allowed, late.hit("k", 9, YEAR, 2).allowed) == (True, True)
-    monkeypatch.setattr(reporter, "LAST_RETRY_PERIOD", 0.2)
+    shorten(monkeypatch, reporter, "LAST_RETRY_PERIOD", 0.2)
     early.close()
     monkeypatch.setattr(reporter, "LAST_RETRY_PERIOD", DEADLINE)
     monkeypatch.setattr("gossip_grpc.limiter.node.backends.EXIT_TIMEOUT", DEADLINE)
@@ -247,7 +248,7 @@ def test_threads_of_an_embedded_node_get_distinct_values_and_an_exact_limit(node
 
 def test_buffered_hits_survive_a_graceful_restart(tmp_path):
     for run in (1, 2):
-        with cluster(1, data_dir=str(tmp_path)) as (node,), node.counter.limiter(timeout=DEADLINE) as limiter:
+        with cluster(1, data_dir=str(tmp_path)) as (node,), node.counter.limiter(timeout=CALL_TIMEOUT) as limiter:
             assert sum(one.value for one in node.counter.list(window=YEAR)) == (run - 1) * 6_000
             assert all(limiter.hit(f"k{number % 300}", 1_000, YEAR) for number in range(6_000))
         assert inspect(tmp_path).counts[Kind.COUNTER_SHARE] == 300
@@ -256,7 +257,7 @@ def test_buffered_hits_survive_a_graceful_restart(tmp_path):
 async def test_the_limiter_of_an_asyncio_node_works_from_its_loop_and_from_threads():
     async with Node(Config(node_id="a", peer_listen="127.0.0.1:0", client_listen="127.0.0.1:0")) as node:
         await node.wait_ready()
-        limiter = node.counter.limiter(timeout=DEADLINE)
+        limiter = node.counter.limiter(timeout=CALL_TIMEOUT)
         with pytest.raises(InvalidArgumentError, match="hit_async"):
             limiter.hit("k", 100, YEAR)
         assert (await asyncio.to_thread(limiter.hit, "k", 100, YEAR)).remaining == 99

@@ -22,6 +22,7 @@ from gossip_grpc.wire.links import PROTOCOL_VERSION
 from tests.peers.test_channels import relayed
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 HANG = b"hang"
 JUNK = b"\xff\xff\xff\xff"
@@ -124,7 +125,7 @@ async def test_an_unused_address_is_not_redialled_for_long(monkeypatch: pytest.M
 async def test_a_seed_that_routes_back_to_the_node_is_reconnected_until_it_reaches_another(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(driver, "HOUSEKEEPING_INTERVAL", 0.05)
+    shorten(monkeypatch, driver, "HOUSEKEEPING_INTERVAL", 0.05)
     own, other = free_ports(2)
     async with asyncio.timeout(180), relayed(int(own.rpartition(":")[2])) as balancer:
         seeks = Config(

@@ -19,6 +19,7 @@ from gossip_grpc.server.transport import relayed_calls
 from tests.sites.offices import open_offices
 from tests.support.nodes import agree, cluster, until, wait_for_links
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 
 async def forbid_dialing(monkeypatch, *nodes):
@@ -46,10 +47,10 @@ async def test_calls_travel_over_links_if_no_connection_opens(monkeypatch):
     async with cluster(3, history_prefixes=("k",)) as (deciding, caller, _):
         await forbid_dialing(monkeypatch, deciding, caller)
         large = "x" * 200_000
-        applied = await caller.kv.create("k", large, timeout=DEADLINE)
+        applied = await caller.kv.create("k", large, timeout=CALL_TIMEOUT)
         assert applied.dots["k"].origin.node_id == "n0"
         with pytest.raises(ConditionFailedError):
-            await caller.kv.create("k", "second", timeout=DEADLINE)
+            await caller.kv.create("k", "second", timeout=CALL_TIMEOUT)
         assert [version.value for version in await caller.kv.history("k", node_id="n0")] == [large]
 
 
@@ -73,7 +74,7 @@ async def test_a_relayed_call_without_a_response_has_an_unknown_outcome(monkeypa
     monkeypatch.setattr("gossip_grpc.queries.relayed_calls.asyncio", Mock(wraps=asyncio, timeout=record_timeout))
     async with cluster(2) as (deciding, caller):
         await forbid_dialing(monkeypatch, deciding, caller)
-        call = asyncio.ensure_future(caller.kv.create("k", "v", timeout=DEADLINE))
+        call = asyncio.ensure_future(caller.kv.create("k", "v", timeout=CALL_TIMEOUT))
         await until(lambda: held_calls[0])
         timeouts[-1].reschedule(0)  # only now, because a call that expires on its way is never executed
         with pytest.raises(GossipError, match="no response has arrived over the links") as caught:
@@ -101,12 +102,12 @@ async def test_calls_beyond_the_limit_wait_at_the_caller(monkeypatch, held_calls
     arrived, release = held_calls
     async with cluster(2) as (deciding, caller), AsyncClient(caller.client_address, retries=False) as client:
         await agree(deciding, caller)
-        calls = asyncio.gather(*(caller.kv.create(f"k{number}", "v", timeout=DEADLINE) for number in range(10)))
+        calls = asyncio.gather(*(caller.kv.create(f"k{number}", "v", timeout=CALL_TIMEOUT) for number in range(10)))
         await until(lambda: len(arrived) >= 3)
         # Only the node is in a hurry, so that its error cannot lose against the client's deadline.
         monkeypatch.setattr(caller.running.sessions, "find_timeout", lambda _: 0.5)
         with pytest.raises(GossipError, match="3 earlier calls are still waiting") as caught:
-            await client.kv.create("hurried", "v", timeout=DEADLINE)
+            await client.kv.create("hurried", "v", timeout=CALL_TIMEOUT)
         assert (caught.value.may_have_taken_effect, len(arrived)) == (False, 3)
         release.set()
         assert len(await calls) == 10

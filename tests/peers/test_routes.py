@@ -15,6 +15,7 @@ from gossip_grpc.peers import driver, routes
 from tests.support import nodes
 from tests.support.nodes import until
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 WAYS = {"10.0.0.9": "10.0.0.1", "10.0.0.1": "10.0.0.1", "127.0.0.1": "127.0.0.1", "2001:db8::9": "2001:db8::5"}
 OUT = {"192.0.2.1": "192.168.0.7", "2001:db8::1": "2001:db8::7"}
@@ -161,7 +162,7 @@ async def test_a_node_and_its_services_follow_a_change_of_the_hosts_address(
     lost: set[str] = set()
     monkeypatch.setattr(routes, "source_address", lambda target: ways.get(target.host))
     monkeypatch.setattr(node_module, "is_address_gone", lost.__contains__)
-    monkeypatch.setattr(driver, "HOUSEKEEPING_INTERVAL", 0.01)
+    shorten(monkeypatch, driver, "HOUSEKEEPING_INTERVAL", 0.01)
     late_names["seed.test"] = ["127.0.0.1:1"]
     for join in (("seed.test:1",), ()):
         config = Config(
@@ -226,5 +227,5 @@ def late_names(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
         return names[host]
 
     monkeypatch.setattr(routes, "look_up", look_up)
-    monkeypatch.setattr(driver, "SEED_RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, driver, "SEED_RETRY_INTERVAL", 0.01)
     return names

@@ -22,6 +22,7 @@ from tests.queries.test_queries import respond_everywhere
 from tests.support.nodes import agree, config, settle, until
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 
 @pytest.fixture
@@ -47,7 +48,7 @@ async def test_branches_without_a_path_exchange_writes_pings_and_queries(sites, 
     await agree(*sites)
     async with AsyncExitStack() as stack:
         runs = await respond_everywhere(stack, sites)
-        client = await stack.enter_async_context(AsyncClient(left.client_address, timeout=DEADLINE))
+        client = await stack.enter_async_context(AsyncClient(left.client_address, timeout=CALL_TIMEOUT))
         assert (await client.ping("right")).milliseconds > 0
         payload = bytes(MAX_PAYLOAD_BYTES)
         assert [

@@ -34,6 +34,7 @@ from gossip_grpc.security import access
 from gossip_grpc.server.access.rights import PERMISSION_CHECKS
 from tests.support.nodes import agree, cluster, config, until, wait_for_links
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 
 def statuses(result: QueryResult) -> dict[str, str]:
@@ -62,7 +63,7 @@ async def test_each_member_runs_a_query_once_on_any_path(monkeypatch: pytest.Mon
 
         async def check_echo(payload: str | bytes) -> None:
             runs.clear()
-            result = await asker.query.ask("echo", payload, timeout=DEADLINE)
+            result = await asker.query.ask("echo", payload, timeout=CALL_TIMEOUT)
             assert [answer.payload for answer in result] == [payload] * 9
             assert list(runs.values()) == [1] * 9
 
@@ -74,7 +75,7 @@ async def test_each_member_runs_a_query_once_on_any_path(monkeypatch: pytest.Mon
                     break
         monkeypatch.setattr(responders, "ANSWER_RETENTION", DEADLINE)
         await check_echo(b"\xff" * MAX_PAYLOAD_BYTES)
-        monkeypatch.setattr(asking, "RELAY_TIMEOUT", 0.1)
+        shorten(monkeypatch, asking, "RELAY_TIMEOUT", 0.1)
         monkeypatch.setattr(QueryRelay, "_flush_report", lambda *_: None)
         await check_echo("relays lose the answers")
         monkeypatch.setattr(QueryRelay, "_relay_query", lambda *_: None)
@@ -86,9 +87,9 @@ async def test_only_selected_members_receive_a_query(monkeypatch: pytest.MonkeyP
         await nodes[1].set_tags({"role": "web"})
         runs = await respond_everywhere(stack, nodes)
         ask, seen = nodes[0].query.ask, []
-        assert statuses(await ask("echo", tags={"role": "web"}, timeout=DEADLINE)) == {"n1": "ok"}
+        assert statuses(await ask("echo", tags={"role": "web"}, timeout=CALL_TIMEOUT)) == {"n1": "ok"}
         monkeypatch.setattr(nodes[1].running.queries.relay, "_relay_query", lambda *given: seen.append(given))
-        [answer] = await ask("echo", {"a": 1}, nodes="n2", timeout=DEADLINE)
+        [answer] = await ask("echo", {"a": 1}, nodes="n2", timeout=CALL_TIMEOUT)
         assert (answer.json(), runs, seen) == ({"a": 1}, {"n1": 1, "n2": 1}, [])
         for nobody in ({"nodes": "n7"}, {"tags": {"role": "db"}}):
             with pytest.raises(MemberNotFoundError):
@@ -104,7 +105,7 @@ async def test_answers_stream_in_and_name_each_failure() -> None:
 
     async with (
         cluster(3) as (a, b, c),
-        AsyncClient(a.client_address, timeout=DEADLINE) as client,
+        AsyncClient(a.client_address, timeout=CALL_TIMEOUT) as client,
         client.query.respond("q", lambda _: str(1 / 0)),
         c.query.respond("q", hang),
     ):
@@ -121,13 +122,13 @@ async def test_answers_stream_in_and_name_each_failure() -> None:
 
 
 def test_blocking_callers_ask_and_respond() -> None:
-    with testing.cluster(1) as [node], Client(node.client_address, timeout=DEADLINE) as client:
+    with testing.cluster(1) as [node], Client(node.client_address, timeout=CALL_TIMEOUT) as client:
         for asker, responder in ((node, client), (client, node)):
             name = type(asker).__name__
             with responder.query.respond(name, lambda query: "x" * query.json()[0]):
-                result = asker.query.ask(name, [3], timeout=DEADLINE)
+                result = asker.query.ask(name, [3], timeout=CALL_TIMEOUT)
                 assert (result.ok, result.answers[0].payload) == (True, "xxx")
-                [answer] = asker.query.ask(name, [MAX_PAYLOAD_BYTES + 1], timeout=DEADLINE)
+                [answer] = asker.query.ask(name, [MAX_PAYLOAD_BYTES + 1], timeout=CALL_TIMEOUT)
                 assert "at most 65,536" in answer.error
         for wrong in ({"name": "a b"}, {"payload": "é" * 32769}, {"nodes": []}, {"timeout": 3601}, {"on_answer": 1}):
             with pytest.raises(InvalidArgumentError, match=next(iter(wrong))):
@@ -305,4 +306,7 @@ def test_answers_are_received_while_a_callback_blocks(monkeypatch):
         b.query.respond("q", lambda _: has_first.wait(DEADLINE) and "second"),
         Client(a.client_address) as client,
     ):
-        assert [one.payload for one in client.query.ask("q", timeout=DEADLINE, on_answer=block)] == ["first", "second"]
+        assert [one.payload for one in client.query.ask("q", timeout=CALL_TIMEOUT, on_answer=block)] == [
+            "first",
+            "second",
+        ]

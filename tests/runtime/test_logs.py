@@ -24,6 +24,7 @@ from hypothesis import strategies as st
 from gossip_grpc.config.node_settings import LogFormat
 from gossip_grpc.runtime import log_writer, logs
 from tests.support.nodes import wait_until
+from tests.support.timing import shorten
 
 ESCAPE = "\x1b"
 
@@ -433,7 +434,7 @@ def test_logging_never_waits_for_the_reader_and_reports_the_gap(pipe: tuple[int,
 def test_lines_lost_to_a_full_disk_are_reported_after_it_recovers(
     monkeypatch: pytest.MonkeyPatch, tmp_path: Path
 ) -> None:
-    monkeypatch.setattr(log_writer, "RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, log_writer, "RETRY_INTERVAL", 0.01)
     with (tmp_path / "log").open("w") as disk, Path("/dev/full").open("w") as full:
         monkeypatch.setattr(logs, "sys", SimpleNamespace(stderr=disk, exc_info=sys.exc_info))
         number = disk.fileno()
@@ -467,7 +468,7 @@ def test_a_gap_is_reported_before_later_lines(monkeypatch: pytest.MonkeyPatch) -
                 raise OSError(errno.ENOSPC, "no space left")
             return super().write(text)
 
-    monkeypatch.setattr(log_writer, "RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, log_writer, "RETRY_INTERVAL", 0.01)
     stream = FullAtFirst()
     monkeypatch.setattr(sys, "stderr", stream)
     logs.configure("json", "info")

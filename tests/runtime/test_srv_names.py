@@ -21,6 +21,7 @@ from tests.conftest import skip_or_fail
 from tests.support.nodes import config, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 NAME = "_gossip._tcp.example.test"
 
@@ -56,9 +57,9 @@ class SrvServer:
 def dns(monkeypatch):
     if not shutil.which("dnsmasq"):
         skip_or_fail("dnsmasq is not installed")
-    monkeypatch.setattr(driver, "SEED_RESOLVE_INTERVAL", 0.05)
-    monkeypatch.setattr(srv_targets, "SRV_RETRY_INTERVAL", 0.05)
-    monkeypatch.setattr(srv_targets, "SRV_REFRESH_INTERVAL", 0.05)
+    shorten(monkeypatch, driver, "SEED_RESOLVE_INTERVAL", 0.05)
+    shorten(monkeypatch, srv_targets, "SRV_RETRY_INTERVAL", 0.05)
+    shorten(monkeypatch, srv_targets, "SRV_REFRESH_INTERVAL", 0.05)
     server = SrvServer()
     yield server
     server.stop()

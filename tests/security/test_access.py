@@ -63,6 +63,7 @@ from tests.support.callers import Caller
 from tests.support.nodes import until
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 TOKENS = {role: f"gossip-token-1.{role}" for role in Role}
 
@@ -400,7 +401,7 @@ async def waits_for(caplog: pytest.LogCaptureFixture, what: str) -> None:
 async def test_a_reloaded_access_file_applies_to_calls_and_ends_forbidden_watches(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    shorten(monkeypatch, node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
     async with (
         serving(access_file=str(file)) as node,
         AsyncClient(node.client_address, token=TOKENS[Role.READ]) as client,
@@ -419,7 +420,7 @@ async def test_a_reloaded_access_file_applies_to_calls_and_ends_forbidden_watche
 async def test_a_program_whose_token_is_revoked_is_no_longer_registered(
     file: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    shorten(monkeypatch, node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
     access(file, of_role(Role.ADMIN), of_role(Role.WRITE))
     async with (
         serving(access_file=str(file)) as node,
@@ -479,7 +480,7 @@ async def test_a_registration_recovers_once_its_token_is_valid_again(
     file: Path, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     """An access file that is written a moment too late takes no running program out of the answers."""
-    monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    shorten(monkeypatch, node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
     [address] = free_ports(1)
     access(file, of_role(Role.ADMIN), of_role(Role.WRITE, service=["web"]))
     async with AsyncClient(address, token=TOKENS[Role.WRITE]) as client:
@@ -588,7 +589,7 @@ async def test_a_client_registers_and_finds_only_the_services_of_its_rights(file
     access(file, of_role(Role.WRITE, service=["web"]))
     async with (
         serving(access_file=str(file)) as node,
-        AsyncClient(node.client_address, token=TOKENS[Role.WRITE], timeout=DEADLINE) as client,
+        AsyncClient(node.client_address, token=TOKENS[Role.WRITE], timeout=CALL_TIMEOUT) as client,
         client.register("web", 8080),
     ):
         assert [instance.port for instance in await client.resolve("web")] == [8080]
@@ -602,7 +603,7 @@ async def test_a_token_with_5000_prefixes_gets_exactly_those(tmp_path: Path) -> 
     file = access(tmp_path / "access.toml", of_role(Role.WRITE, prefixes=["team/7/a", *prefixes]))
     async with (
         serving(access_file=file) as node,
-        AsyncClient(node.client_address, token=TOKENS[Role.WRITE], timeout=DEADLINE) as client,
+        AsyncClient(node.client_address, token=TOKENS[Role.WRITE], timeout=CALL_TIMEOUT) as client,
     ):
         for key in ("team/0/", "team/7/b", "team/4999/x", "team/999/x"):
             await client.kv.put(key, "v")

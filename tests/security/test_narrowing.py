@@ -20,6 +20,7 @@ from gossip_grpc.server.transport.listeners import CLIENT_SERVICES
 from tests.security.test_access import TOKENS, access, of_role, serving
 from tests.support.nodes import config, read_into, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 from tests.web.conftest import browser, page
 
 __all__ = ["browser", "page"]
@@ -54,7 +55,7 @@ def allow(directory: Path, *prefixes: str) -> str:
 
 @pytest.fixture
 async def shared(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Node, grpc.aio.Channel]]:
-    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    shorten(monkeypatch, certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
     async with (
         serving(access_file=allow(tmp_path, "b-", "bb-", "d-"), history_prefixes="*") as node,
         grpc.aio.insecure_channel(node.client_address) as channel,

@@ -37,6 +37,7 @@ from gossip_grpc.wire.links import PROTOCOL_VERSION
 from tests.support import nodes
 from tests.support.nodes import allow_connections, settle, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 KEYS = [f"gossip-key-1:{letter * 43}" for letter in "AE"]  # the same in each process: they name tests
 
@@ -58,7 +59,7 @@ def key_file(tmp_path: Path) -> str:
 @pytest.fixture
 def quick_looks(monkeypatch: pytest.MonkeyPatch) -> None:
     """New files are seen at once."""
-    monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    shorten(monkeypatch, node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
     monkeypatch.setattr("gossip_grpc.client.transport.connector.CREDENTIALS_POLL_INTERVAL", 0.0)
 
 
@@ -298,7 +299,7 @@ async def unnoticed(changes: Iterable[Callable[[], object]], *callers: tuple[Nod
 
     async def work(address: str, security: Source) -> None:
         nonlocal made
-        async with AsyncClient(address, security=security, retries=False, timeout=DEADLINE) as client:
+        async with AsyncClient(address, security=security, retries=False, timeout=CALL_TIMEOUT) as client:
             while not done.is_set():
                 await client.kv.put(f"k{made % 10}", "v")
                 made += 1

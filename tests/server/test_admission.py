@@ -20,6 +20,7 @@ from gossip_grpc.server.access.admission import (
     AdmissionControl,
 )
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 # Quotas
 
@@ -102,7 +103,7 @@ async def test_the_permit_of_a_cancelled_waiter_goes_to_the_next() -> None:
 
 
 async def test_reading_a_request_times_out(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(admission, "REQUEST_READ_TIMEOUT", 0.01)
+    shorten(monkeypatch, admission, "REQUEST_READ_TIMEOUT", 0.01)
 
     async def never() -> bytes:
         await asyncio.Event().wait()

@@ -22,6 +22,7 @@ from tests.support.nodes import agree, cluster, config, failing_disks, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 from tests.support.samples import register
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 
 async def cut_off(node, *others):
@@ -54,10 +55,10 @@ async def test_a_copy_is_on_the_disk_of_a_member_that_has_one(tmp_path):
         await agree(a, disk, memory)
         await client.kv.put("sale", "1")
         both = [Copy("disk", "east", "disk"), Copy("memory", "", "memory")]
-        assert await client.wait_for_copies(2, timeout=DEADLINE) == both
+        assert await client.wait_for_copies(2, timeout=CALL_TIMEOUT) == both
         assert len(list(read_stored_records(tmp_path, "sale"))) == 1
         assert (await memory.kv.get("sale")).value == "1"
-        assert both[0] in await client.wait_for_copies(zone="east", timeout=DEADLINE)
+        assert both[0] in await client.wait_for_copies(zone="east", timeout=CALL_TIMEOUT)
         with pytest.raises(DeadlineError, match="needs 2 other members with a disk") as caught:
             await client.wait_for_copies(2, durability="disk", timeout=1)
         assert (caught.value.reason, caught.value.metadata["copies"]) == ("COPIES_MISSING", "disk,memory")
@@ -65,7 +66,7 @@ async def test_a_copy_is_on_the_disk_of_a_member_that_has_one(tmp_path):
             await client.kv.put("sale", "2")
             with pytest.raises(DeadlineError):
                 await client.wait_for_copies(zone="east", timeout=0.5)
-            found = await client.wait_for_copies(zone="east", durability="memory", timeout=DEADLINE)
+            found = await client.wait_for_copies(zone="east", durability="memory", timeout=CALL_TIMEOUT)
             assert Copy("disk", "east", "memory") in found
 
 
@@ -78,7 +79,7 @@ async def test_a_wait_times_out_in_a_partition_and_succeeds_after_it():
             await client.wait_for_copies(timeout=0.2)
         assert not caught.value.may_have_taken_effect
         assert (await client.kv.get("sale")).value == "1"
-        waiting = asyncio.create_task(a.wait_for_copies(timeout=DEADLINE))
+        waiting = asyncio.create_task(a.wait_for_copies(timeout=CALL_TIMEOUT))
         heal(a, b)
         assert [copy.node_id for copy in await waiting] == ["n1"]
         assert (await b.kv.get("sale")).value == "1"
@@ -86,7 +87,7 @@ async def test_a_wait_times_out_in_a_partition_and_succeeds_after_it():
 
 @pytest.mark.parametrize("sessions", [True, False])
 async def test_a_wait_fails_for_a_lost_write_until_its_task_has_written_again(sessions, monkeypatch):
-    monkeypatch.setattr(session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
     async with cluster(3) as (doomed, *others):
         await agree(doomed, *others)
         addresses = [node.client_address for node in (doomed, *others)]
@@ -99,26 +100,26 @@ async def test_a_wait_fails_for_a_lost_write_until_its_task_has_written_again(se
                 with suppress(SessionLostError):
                     await client.kv.get("other", default=None)
                 with pytest.raises(SessionLostError):
-                    await client.wait_for_copies(timeout=DEADLINE)
+                    await client.wait_for_copies(timeout=CALL_TIMEOUT)
                 await client.kv.put("other", "1")
-                assert await client.wait_for_copies(timeout=DEADLINE)
+                assert await client.wait_for_copies(timeout=CALL_TIMEOUT)
 
             await asyncio.create_task(use_in_another_task())
             for _ in range(2):
                 with pytest.raises(SessionLostError, match="make those writes again"):
-                    await client.wait_for_copies(timeout=DEADLINE)
+                    await client.wait_for_copies(timeout=CALL_TIMEOUT)
             await client.kv.put("sale", "1")
-            assert await client.wait_for_copies(timeout=DEADLINE)
+            assert await client.wait_for_copies(timeout=CALL_TIMEOUT)
 
 
 async def test_a_client_without_a_session_also_waits_for_what_its_node_holds():
     async with cluster(2) as (a, b), AsyncClient(a.client_address, sessions=False) as client:
         await client.kv.put("own", "1")
-        await client.wait_for_copies(timeout=DEADLINE)
+        await client.wait_for_copies(timeout=CALL_TIMEOUT)
         await cut_off(a, b)
         await a.kv.put("of another client", "1")
         with patch.object(waits, "CopyWait", wraps=waits.CopyWait) as wait:
-            waiting = asyncio.create_task(client.wait_for_copies(timeout=DEADLINE))
+            waiting = asyncio.create_task(client.wait_for_copies(timeout=CALL_TIMEOUT))
             await until(lambda: wait.called)  # a call with a short timeout may expire before it reaches the node
         with pytest.raises(DeadlineError):
             await client.wait_for_copies(timeout=0.1)
@@ -131,14 +132,14 @@ async def test_a_wait_names_the_writes_that_a_crash_has_cut_from_a_version_vecto
     async with cluster(2) as (a, _):
         a.driver.step(lambda _: a.engine.store.coverage.mark_lost(Origin("crashed", 1), 1, 100))
         with pytest.raises(SessionLostError) as caught:
-            await a.wait_for_copies(session=Session(complete=(Dot(Origin("crashed", 1), 7),)), timeout=DEADLINE)
+            await a.wait_for_copies(session=Session(complete=(Dot(Origin("crashed", 1), 7),)), timeout=CALL_TIMEOUT)
         assert caught.value.metadata["lost"] == "crashed/1:1-7"
 
 
 async def test_a_wait_without_a_token_does_not_fail_over():
     async with cluster(2) as (a, _), AsyncClient([closed_port(), a.client_address], shuffle=False) as client:
         with pytest.raises(UnavailableError):
-            await client.wait_for_copies(timeout=DEADLINE)
+            await client.wait_for_copies(timeout=CALL_TIMEOUT)
 
 
 async def test_a_member_that_lacks_one_part_of_a_large_session_does_not_confirm(monkeypatch):
@@ -146,7 +147,7 @@ async def test_a_member_that_lacks_one_part_of_a_large_session_does_not_confirm(
     async with cluster(2) as (a, b):
         await agree(a, b)
         first = await a.kv.put("a", "1")
-        await a.wait_for_copies(session=first, timeout=DEADLINE)
+        await a.wait_for_copies(session=first, timeout=CALL_TIMEOUT)
         monkeypatch.setattr(b.engine.store.coverage.__class__, "has_lost", lambda self, _, sequence: (
             self is b.engine.store.coverage and sequence > first.dots[0].sequence
         ))  # fmt: skip
@@ -186,7 +187,7 @@ async def test_leave_reports_the_writes_that_it_leaves_behind(caplog):
         await agree(a, b)
         await cut_off(a, b)
         await client.kv.put("sale", "1")
-        await client.leave(timeout=DEADLINE)
+        await client.leave(timeout=CALL_TIMEOUT)
     assert "has left with 1 writes that no other member has confirmed" in caplog.text
     assert caplog.text.count("last writes may be lost") == 1
 
@@ -196,7 +197,7 @@ async def test_the_last_member_reports_that_it_holds_the_only_copy(caplog):
         await b.kv.put_many({"sale/1": "", "sale/2": ""})
         await b.leave(wait=True, timeout=DEADLINE)
         await until(lambda: a.running.unconfirmed.count_only_at_node().writes == 2)
-        await client.leave(timeout=DEADLINE)
+        await client.leave(timeout=CALL_TIMEOUT)
     assert "has left with 2 writes" in caplog.text
 
 
@@ -207,7 +208,7 @@ async def test_leave_with_wait_keeps_the_node_running_until_the_handover(caplog)
         await client.kv.put("sale/1", "")
         with pytest.raises(DeadlineError):
             await client.leave(wait=True, timeout=0.2)
-        leave = asyncio.create_task(client.leave(wait=True, timeout=DEADLINE))
+        leave = asyncio.create_task(client.leave(wait=True, timeout=CALL_TIMEOUT))
         await client.kv.put("sale/2", "")
         heal(a, b)
         await leave

@@ -25,6 +25,7 @@ from tests.support.nodes import agree, cluster, config, take, until
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE, NodeProcess
 from tests.support.samples import B, C
+from tests.support.timing import shorten
 
 LOST, REPEAT = ResetCause.EVENTS_MAY_BE_LOST, ResetCause.EVENTS_MAY_REPEAT
 
@@ -85,7 +86,7 @@ async def test_a_calm_cluster_with_hot_keys_and_expiring_events_sends_no_reset()
 
 
 async def test_a_failover_reports_no_loss_for_expired_events_of_other_topics(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(notices, "POSITION_INTERVAL", 0.05)
+    shorten(monkeypatch, notices, "POSITION_INTERVAL", 0.05)
     async with (
         cluster(2, gossip_interval=0.05, event_retention=1) as (first, second),
         AsyncClient([first.client_address, second.client_address], shuffle=False) as client,

@@ -27,6 +27,7 @@ from tests.storage.test_failing_disk import broken_disk
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 SERVICES = {
     "gossip.v1.ClusterService",
@@ -198,7 +199,7 @@ async def test_both_listeners_allow_a_ping_per_second_with_or_without_an_open_ca
 
 async def test_a_partitioned_watcher_releases_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(listeners, "KEEPALIVE_TIME", 0.2)
-    monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 0.2)
+    shorten(monkeypatch, listeners, "KEEPALIVE_TIMEOUT", 0.2)
     async with (
         Node(config(max_watchers=1)) as node,
         balance(node) as relay,
@@ -256,7 +257,7 @@ async def test_a_stopping_node_answers_a_write_that_waits_for_a_slow_disk(tmp_pa
     monkeypatch.setattr(bare_node, "BUSY_STOP_GRACE", DEADLINE)
     async with (
         Node(config(data_dir=str(tmp_path))) as node,
-        AsyncClient(node.client_address, timeout=DEADLINE) as client,
+        AsyncClient(node.client_address, timeout=CALL_TIMEOUT) as client,
     ):
         await client.kv.put("first", "1")
         async with broken_disk(node, "stalled") as repair:

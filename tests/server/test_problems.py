@@ -18,6 +18,7 @@ from gossip_grpc.server.diagnostics import vitals
 from gossip_grpc.server.diagnostics.problems import list_problems
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
+from tests.support.timing import shorten
 
 
 @pytest.fixture
@@ -122,7 +123,7 @@ async def test_repeated_event_loop_lag_is_logged_once(node: Node, caplog: pytest
 async def test_a_clock_jump_triggers_a_comparison_and_a_slow_response_is_not_skew(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture, echo: PingResult, wrong: dict[str, float]
 ) -> None:
-    monkeypatch.setattr(vitals, "CLOCK_POLL_INTERVAL", 0.02)
+    shorten(monkeypatch, vitals, "CLOCK_POLL_INTERVAL", 0.02)
     for interval in ("PING_INTERVAL", "RARE_PING_INTERVAL", "RECHECK_INTERVAL"):
         monkeypatch.setattr(vitals, interval, float("inf"))
     monkeypatch.setattr(vitals, "ping", AsyncMock(return_value=PingResult(0.0, 0.0)))

@@ -32,6 +32,7 @@ from tests.support import nodes
 from tests.support.nodes import silence, until
 from tests.support.processes import DEADLINE
 from tests.support.samples import C, D, accusation
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 NEVER = 3600.0
 
@@ -298,7 +299,7 @@ async def kill(c: Cluster, number: int, *, seen_by: int) -> None:
 async def test_a_write_lost_with_its_node_is_reported_once_and_the_client_continues(
     blocking: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
 
     async def done(verb: Callable[..., Any], *args: str) -> Any:
         return await (asyncio.to_thread(verb, *args) if blocking else verb(*args))
@@ -323,7 +324,7 @@ async def test_a_write_lost_with_its_node_is_reported_once_and_the_client_contin
 async def test_a_watch_continues_without_lost_writes_and_the_next_call_reports_them(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
     async with cluster() as c:
         await c.first.kv.put("a", "1")
         await kill(c, 0, seen_by=1)
@@ -336,7 +337,7 @@ async def test_a_watch_continues_without_lost_writes_and_the_next_call_reports_t
 
 @pytest.mark.usefixtures("impatient")
 async def test_a_write_is_not_lost_while_its_origin_is_alive(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
     async with cluster() as c:
         mute(c.nodes[1], monkeypatch)
         c.second.adopt(await c.first.kv.put("a", "1"))
@@ -535,7 +536,7 @@ async def test_a_session_travels_as_text_from_one_client_to_another() -> None:
         assert text.replace("-", "").replace("_", "").isalnum()
 
         def read() -> str | bytes:
-            with Client(c.nodes[1].client_address, session=Session.parse(text), timeout=DEADLINE) as other:
+            with Client(c.nodes[1].client_address, session=Session.parse(text), timeout=CALL_TIMEOUT) as other:
                 return other.kv.get("a").value
 
         assert await asyncio.to_thread(read) == "1"
@@ -543,7 +544,7 @@ async def test_a_session_travels_as_text_from_one_client_to_another() -> None:
 
 async def test_threads_of_one_client_share_its_session() -> None:
     async with cluster() as c:
-        with Client(c.nodes[0].client_address, timeout=DEADLINE) as client:
+        with Client(c.nodes[0].client_address, timeout=CALL_TIMEOUT) as client:
             await asyncio.gather(*(asyncio.to_thread(client.counter.add, "hits", 1) for _ in range(50)))
             c.second.adopt(client.session)
         assert await c.second.counter.get("hits") == 50

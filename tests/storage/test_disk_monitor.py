@@ -31,9 +31,10 @@ from gossip_grpc.gen.gossip.v1 import (
     pipeline_pb2_grpc,
 )
 from gossip_grpc.server.diagnostics import disk
-from tests.support.nodes import agree, config, until
+from tests.support.nodes import agree, config, settle, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 from tests.web.test_http import ask
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
@@ -42,8 +43,8 @@ WATCH_NODE = cluster_pb2.ClusterServiceWatchNodeRequest()
 
 @pytest.fixture(autouse=True)
 def short_timeouts(monkeypatch):
-    monkeypatch.setattr(disk, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(disk, "COMMIT_TIMEOUT", 0.2)
+    shorten(monkeypatch, disk, "CHECK_INTERVAL", 0.05)
+    shorten(monkeypatch, disk, "COMMIT_TIMEOUT", 0.2)
 
 
 @asynccontextmanager
@@ -54,7 +55,7 @@ async def two_nodes(tmp_path):
         Node(config("b", a, data_dir=str(tmp_path / "b"))) as b,
         grpc.aio.insecure_channel(a.client_address) as channel,
     ):
-        await agree(a, b)
+        await settle(a, b)
         yield a, b, channel
 
 
@@ -178,14 +179,14 @@ async def test_writes_that_time_out_at_a_hung_disk_stop_no_reads_of_a_fail_fast_
         monkeypatch.setattr("gossip_grpc.server.diagnostics.health._may_be_client_library", lambda _: False)
     monkeypatch.setattr(disk.DiskMonitor, "check_write", lambda *_, **__: None)  # as early in a stall
     async with draining_node(tmp_path) as (a, _, _), AsyncClient(a.client_address, fail_fast=True) as client:
-        await client.kv.get("flag", timeout=DEADLINE)
+        await client.kv.get("flag", timeout=CALL_TIMEOUT)
         for _ in range(2):
             await until(lambda: client.problem is None)
             with pytest.raises(DeadlineError):
                 await client.kv.put("key", "1", timeout=0.1)
         with pytest.raises(UnavailableError, match="was not sent"):
             await client.kv.put("key", "1")
-        assert (await client.kv.get("flag", timeout=DEADLINE)).value == "on"
+        assert (await client.kv.get("flag", timeout=CALL_TIMEOUT)).value == "on"
 
 
 @pytest.mark.parametrize("other_http", ["127.0.0.1:0", ""])
@@ -224,9 +225,9 @@ async def test_an_open_http_port_sends_no_local_client_away(tmp_path, monkeypatc
 async def test_a_new_client_reads_at_a_hung_disk_and_writes_at_its_next_address(tmp_path):
     async with draining_node(tmp_path) as (a, b, _):
         async with AsyncClient([a.client_address, closed_port()], shuffle=False, fail_fast=True) as reader:
-            assert (await reader.kv.get("flag", timeout=DEADLINE)).value == "on"
+            assert (await reader.kv.get("flag", timeout=CALL_TIMEOUT)).value == "on"
         async with AsyncClient([a.client_address, b.client_address], shuffle=False) as writer:
-            await writer.kv.put("key", "1", timeout=DEADLINE)
+            await writer.kv.put("key", "1", timeout=CALL_TIMEOUT)
         assert b.engine.store.registers.get("key").origin.node_id == "b"
 
 

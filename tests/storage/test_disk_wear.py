@@ -12,7 +12,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.storage import files, writer
-from tests.support.nodes import agree, config, silence, until
+from tests.support.nodes import agree, config, settle, silence, until
 
 
 @contextlib.asynccontextmanager
@@ -22,8 +22,7 @@ async def linked_pair(path: Path) -> AsyncIterator[tuple[Node, Node]]:
         Node(config("a", data_dir=str(path / "a"))) as a,
         Node(config("b", a, data_dir=str(path / "b"))) as b,
     ):
-        await until(lambda: a.engine.broadcast.links and b.engine.broadcast.links)
-        await agree(a, b)
+        await settle(a, b)
         await silence(a, b)
         for node in a, b:
             await node.storage.wait_saved(node.storage.ticket)

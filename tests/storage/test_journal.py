@@ -14,6 +14,7 @@ from gossip_grpc.storage import journal as module
 from gossip_grpc.storage.journal import Journal, JournalError, Row, Selection
 from tests.support.nodes import wait_until
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 LIMIT = 1 << 20
 
@@ -56,7 +57,7 @@ def test_the_oldest_rows_make_room_and_the_journal_says_since_when_it_is_complet
 
 
 def test_an_old_value_is_hidden_and_then_erased_from_the_files(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "MAX_EXPIRY_INTERVAL", 0.05)
+    shorten(monkeypatch, module, "MAX_EXPIRY_INTERVAL", 0.05)
     with opened(tmp_path / "history.db") as journal:
         journal.append(row(1, b"old secret", age=3601))
         journal.append(row(2, b"new secret"))
@@ -113,7 +114,7 @@ def test_the_gaps_of_many_crashes_are_bounded(tmp_path, monkeypatch):
 
 
 def test_a_damaged_file_is_replaced(tmp_path, monkeypatch):
-    monkeypatch.setattr(module, "RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, module, "RETRY_INTERVAL", 0.01)
     (tmp_path / "history.db").write_bytes(b"not a database" * 100)
     with opened(tmp_path / "history.db") as journal:
         journal.append(row(1))

@@ -19,6 +19,7 @@ from tests.storage.test_storage import OFFSET, Followed, Held, followed
 from tests.support.nodes import config, failing_disks, until
 from tests.support.processes import DEADLINE, NodeProcess
 from tests.support.samples import A, B, register
+from tests.support.timing import shorten
 
 COUNT = 40
 IN_A_MINUTE = int(1000 * (OFFSET + 60))
@@ -127,7 +128,7 @@ async def test_later_changes_replace_the_rows_of_a_run(tmp_path: Path, has_ttl: 
 
 
 async def test_a_run_survives_a_failed_commit(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.storage.writer.RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, "gossip_grpc.storage.writer.RETRY_INTERVAL", 0.01)
     async with followed(tmp_path) as one:
         with failing_disks():
             one.store.merge(new_keys(has_ttl=False), 0.0)

@@ -34,6 +34,7 @@ from tests.support import samples
 from tests.support.nodes import config, failing_disks, until
 from tests.support.processes import DEADLINE
 from tests.support.samples import A, B, register
+from tests.support.timing import shorten
 
 OFFSET = 1_000_000.0
 """Unix time minus monotonic time in these tests."""
@@ -339,7 +340,7 @@ async def test_a_ticket_is_saved_only_once_its_commit_is(tmp_path: Path) -> None
 async def test_an_unexpected_error_is_reported_and_no_change_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, writer, "RETRY_INTERVAL", 0.01)
     async with followed(tmp_path / "d") as one, asyncio.timeout(DEADLINE):
         with monkeypatch.context() as broken:
             broken.setattr(Commit, "merge", lambda *_: 1 / 0)
@@ -746,7 +747,7 @@ async def test_a_backup_without_a_temporary_directory_says_how_to_fix_it(
 async def test_an_idle_node_notices_that_its_directory_was_removed_and_that_it_is_back(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(writer, "RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, writer, "RETRY_INTERVAL", 0.01)
     async with followed(tmp_path / "d") as one:
         (tmp_path / "d").rename(tmp_path / "aside")
         await _wait_failed(one.storage, "removed")
@@ -781,7 +782,7 @@ async def test_peers_are_rejected_only_while_a_failing_disk_has_a_large_backlog(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(writer, "MAX_PENDING_CHANGES", 2)
-    monkeypatch.setattr(writer, "RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, writer, "RETRY_INTERVAL", 0.01)
     async with followed(tmp_path / "d") as one:
         with failing_disks():
             one.store.merge([register("x", "1", B)], 0)

@@ -26,6 +26,7 @@ from tests.conftest import IN_CI
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 
 class Answer(NamedTuple):
@@ -40,7 +41,7 @@ async def ask(
     """Make one request as a plain client does."""
 
     def call() -> Answer:
-        connection = http.client.HTTPConnection(address, timeout=DEADLINE)
+        connection = http.client.HTTPConnection(address, timeout=CALL_TIMEOUT)
         try:
             connection.request(method, path, body=body, headers=headers or {})
             response = connection.getresponse()
@@ -211,7 +212,7 @@ async def test_one_connection_takes_several_requests_also_at_once(node: Node) ->
 
 
 async def test_a_client_that_never_finishes_its_request_is_disconnected(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(web_http, "READ_TIMEOUT", 0.05)
+    shorten(monkeypatch, web_http, "READ_TIMEOUT", 0.05)
     async with Node(config()) as node:
         reader, writer = await connect(node.http_address)
         writer.write(b"GET /livez HTTP/1.1\r\n")

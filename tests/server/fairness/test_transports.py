@@ -28,6 +28,7 @@ from tests.server.test_errors import told_by
 from tests.support.callers import Caller
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 from tests.web.test_http import ask
 
 KV = "/gossip.v1.KeyValueService/"
@@ -99,7 +100,7 @@ async def test_a_grpc_call_waits_for_its_own_clients_turn_only(node, channel, mo
 
 
 async def test_a_request_that_never_arrives_ends_its_call(monkeypatch):
-    monkeypatch.setattr("gossip_grpc.server.access.admission.REQUEST_READ_TIMEOUT", 0.05)
+    shorten(monkeypatch, "gossip_grpc.server.access.admission.REQUEST_READ_TIMEOUT", 0.05)
     async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="has not arrived"):
             await channel.stream_stream(KV + "Get")(timeout=DEADLINE).read()

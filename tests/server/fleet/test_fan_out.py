@@ -9,6 +9,7 @@ from gossip_grpc.gen.gossip.v1 import counter_pb2, discovery_pb2, event_pb2, kv_
 from tests.server.fleet.streams import connect, read_reason, read_until
 from tests.support.nodes import agree, cluster, config, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 KINDS = {
     "kv": (kv_pb2.KeyValueServiceWatchRequest(), lambda node, key: node.kv.put(key, "v")),
@@ -57,7 +58,7 @@ async def test_a_batch_never_exceeds_the_message_limit_of_a_stock_client():
     async with Node(config(max_value_bytes=2 << 20)) as node, connect(node) as stubs:
         for key, size in ("a", 10), ("b", 2 << 20), ("c", 2 << 20):
             await node.kv.put(key, "x" * size)
-        call = stubs.kv.Watch(kv_pb2.KeyValueServiceWatchRequest(allow_batches=True), timeout=DEADLINE)
+        call = stubs.kv.Watch(kv_pb2.KeyValueServiceWatchRequest(allow_batches=True), timeout=CALL_TIMEOUT)
         assert [event.key for event in (await read_responses(call, 3))[0]] == ["a", "b", "c"]
 
 

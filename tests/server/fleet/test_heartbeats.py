@@ -9,6 +9,7 @@ from gossip_grpc.server.fleet import heartbeats, saturation
 from tests.server.fleet.streams import PARTITIONED, connect, read_reason, read_until
 from tests.support.nodes import cluster, config, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 
 def watch_node(stubs, **fields):
@@ -83,7 +84,7 @@ async def test_a_busy_event_loop_is_saturation_only_with_many_watchers(monkeypat
 
 
 async def test_heartbeats_become_rarer_with_many_clients_and_announce_that(monkeypatch, node):
-    monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.01)
+    shorten(monkeypatch, heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.01)
     monkeypatch.setattr(heartbeats, "HEARTBEATS_PER_SECOND", 1)
     async with connect(node) as stubs:
         calls = [watch_node(stubs) for _ in range(4)]

@@ -10,6 +10,7 @@ from gossip_grpc import Node
 from gossip_grpc.server.history import lost_writes
 from gossip_grpc.testing import cluster, partition
 from tests.support.nodes import agree, config, until, wait_until
+from tests.support.timing import shorten
 
 
 def logged_losses(caplog):
@@ -36,7 +37,7 @@ async def test_the_digest_of_the_other_side_shows_which_writes_have_lost(caplog,
 
 
 async def test_the_log_is_limited_and_counts_the_rest(caplog, monkeypatch):
-    monkeypatch.setattr(lost_writes, "SUMMARY_DELAY", 0.01)
+    shorten(monkeypatch, lost_writes, "SUMMARY_DELAY", 0.01)
     async with Node(config("branch")) as branch, Node(config("office")) as office:
         for node in branch, office:
             await node.kv.put_many({f"k{number}": node.config.node_id for number in range(150)})
