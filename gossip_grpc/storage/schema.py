@@ -109,6 +109,7 @@ RECORD_COLUMNS = _COLUMNS.split(", ")
 DELETE_RECORD = "DELETE FROM records WHERE origin = ? AND sequence = ?"
 SELECT_RECORDS = f"SELECT {_COLUMNS} FROM records"  # noqa: S608  a constant
 _SHARES = (Kind.COUNTER_SHARE, Kind.COUNTER_RESET)
+_REGISTER, _RECEIPT, _SLOT = Kind.REGISTER, Kind.COUNTER_RECEIPT, Area.SLOT  # an enum lookup is slow
 _KINDS = {int(kind): kind for kind in Kind}  # ten times as fast as `Kind(number)`
 _SIGN_BIT = 2**63
 
@@ -446,7 +447,7 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
     epoch = 0
     if (lease := record.lease) is not None:
         value, expires_at, ephemeral, lifetime = lease
-    if kind is Kind.REGISTER:
+    if kind is _REGISTER:
         key, value = slot, content if lease is None else value
     elif kind in _SHARES:
         origin, epoch = split_actor(slot[1])
@@ -454,13 +455,13 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
         first, second = pack(content[0]), pack(content[1])
         facts = "deletes" if type(content) is Deletion else None
         lifetime = content.keep if type(content) is WindowSums else None
+    elif kind is _RECEIPT:
+        key, value = slot[0], slot[1]
+        first, second = pack(content.mark[0]), pack(content.mark[1])
+        facts, epoch = str(content.amount), content.epoch
     elif kind is Kind.SET_ELEMENT:
         key, value, about = slot[0], slot[1], origin_id(slot[2])
         first, second = pack(content[0]), int(content[1])
-    elif kind is Kind.COUNTER_RECEIPT:
-        key, value = slot[0], slot[1]
-        first, second = map(pack, content.mark)
-        facts, epoch = str(content.amount), content.epoch
     elif kind is Kind.COUNTER_VOID:
         key, amount, *additions = slot
         facts = json.dumps([amount, *([*actor[:2], *mark, *actor[2:]] for actor, mark in additions)])
@@ -477,7 +478,7 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
         origin_id(record.origin),
         pack(record.sequence),
         int(kind),
-        IN_SLOT if area is Area.SLOT else SUPERSEDED_DELETION if record.deletes else SUPERSEDED_WRITE,
+        IN_SLOT if area is _SLOT else SUPERSEDED_DELETION if record.deletes else SUPERSEDED_WRITE,
         pack(record.clock),
         None if since is None else since + offsets.wall,
         key,

@@ -256,7 +256,13 @@ def overflow_digits(value: int) -> str:
 
 def encode_counter(key: str, value: int) -> counter_pb2.Counter:
     """Encode a counter."""
-    return counter_pb2.Counter(key=key, value=clamp_int64(value), exact_value=overflow_digits(value))
+    return fill_counter(counter_pb2.Counter(), key, value)
+
+
+def fill_counter(counter: counter_pb2.Counter, key: str, value: int) -> counter_pb2.Counter:
+    """Like `encode_counter`, but fill in an existing message, which spares its parent a copy."""
+    counter.key, counter.value, counter.exact_value = key, clamp_int64(value), overflow_digits(value)
+    return counter
 
 
 def encode_page_token(scope: str, last: bytes) -> str:

@@ -47,6 +47,14 @@ def test_each_writer_extends_the_wait_up_to_a_limit():
     assert group.deadline == MAX_GROUP_DELAY
 
 
+def test_each_call_of_a_batch_counts_as_a_writer():
+    group = after_commit_of(32)
+    group.record_writer(2, 0.0, 16)
+    assert group.deadline > 0
+    group.record_writer(3, 0.0, 16)
+    assert group.deadline == 0
+
+
 def test_a_lone_write_after_a_burst_is_not_delayed() -> None:
     assert add_writer(after_commit_of(32), 2, GROUP_SIZE_TTL) == 0
 
@@ -81,5 +89,6 @@ async def test_writers_that_return_one_by_one_share_a_commit(tmp_path: Path, mon
         for key in "abc":
             writers.append(asyncio.create_task(write_and_wait(node, key)))
             await asyncio.wait(writers, timeout=0.03)  # long enough for a commit that does not wait
+            node.storage.flush_paced()  # as for each push to a peer
         await asyncio.gather(*writers)
         assert node.storage.commits == before + 1

@@ -125,12 +125,12 @@ def is_fold(actor: Actor) -> bool:
 
 def make_actor(origin: Origin, epoch: int) -> Actor:
     """The actor of an origin and an epoch's first sequence; 0 stands for the origin itself."""
-    return Epoch(*origin, epoch) if epoch else origin
+    return _new_tuple(Epoch, (*origin, epoch)) if epoch else origin
 
 
 def split_actor(actor: Actor) -> tuple[Origin, int]:
     """The inverse of `make_actor`."""
-    return (Origin(*actor[:2]), actor.first) if isinstance(actor, Epoch) else (actor, 0)
+    return (_new_tuple(Origin, actor[:2]), actor.first) if isinstance(actor, Epoch) else (actor, 0)
 
 
 class Window(NamedTuple):
@@ -568,7 +568,7 @@ def fingerprint(record: Record) -> int:
         return xxh3_64_intdigest(content, xxh3_64_intdigest(f"{head}B".encode()))
     head = f"{int(record.kind)} {record.clock} {record.sequence} {origin.generation} {len(node_id)} {node_id}"
     key = slot[0]
-    if type(key) is Window or record.is_lease:
+    if type(key) is Window or (record.kind is _SET_ELEMENT and record.is_lease):
         return 0
     if record.kind is _VOID:
         amount, *additions = slot[1:]

@@ -149,7 +149,8 @@ class SupersededRecords:
 
     def __contains__(self, record: Record) -> bool:
         """Whether this record object is retained. An equal copy does not count."""
-        return self.records.get((record.kind, record.slot), {}).get((record.origin, record.deletes)) is record
+        retained = self.records.get((record.kind, record.slot))
+        return retained is not None and retained.get((record.origin, record.deletes)) is record
 
     def supersedes(self, record: Record) -> bool:
         """Whether a retained record of the same slot outranks this one."""

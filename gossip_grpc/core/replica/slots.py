@@ -55,7 +55,7 @@ NO_TIMES: Mapping[Dot, float] = {}
 
 _HASH_MODULUS = 2**64
 
-_SHARE = Kind.COUNTER_SHARE  # an enum lookup is slow: see records.py
+_SHARE, _SLOT = Kind.COUNTER_SHARE, Area.SLOT  # an enum lookup is slow: see records.py
 
 
 class RecordIndex(Protocol):
@@ -137,8 +137,8 @@ class SlotTable:
 
     def area_of(self, record: Record) -> Area | None:
         """Return the area that holds this record object, or None if the store does not hold it."""
-        if self.is_in_slot(record):
-            return Area.SLOT
+        if self.by_kind[record.kind].get(record.slot) is record:
+            return _SLOT
         return Area.SUPERSEDED if record in self.superseded else None
 
     def is_in_slot(self, record: Record) -> bool:

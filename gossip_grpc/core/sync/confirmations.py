@@ -27,6 +27,8 @@ MAX_EXAMINED_RECORDS = 20_000
 MAX_QUICKLY_EXAMINED_RECORDS = 200
 """The same for a quick count, which a client can request at any rate."""
 
+_BOOKKEEPING_KINDS = (Kind.COUNTER_RECEIPT, Kind.COUNTER_VOID)
+
 
 class Unconfirmed(NamedTuple):
     """The number of unconfirmed writes, and the seconds for which the oldest has been waiting."""
@@ -173,7 +175,7 @@ def _find_confirmed_end(ours: Coverage, theirs: Coverage, origin: Origin) -> Dot
 
 def _is_client_write(record: Record) -> bool:
     """Whether a client would miss a record. Node-bound values are meant to end with their node."""
-    if record.kind in (Kind.COUNTER_RECEIPT, Kind.COUNTER_VOID) or record.window is not None:
+    if record.kind in _BOOKKEEPING_KINDS or record.window is not None:
         return False
     if record.is_lease and lease_of(record).node_bound:
         return False

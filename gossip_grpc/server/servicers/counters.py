@@ -69,9 +69,10 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
 
     async def Add(self, request: pb.CounterServiceAddRequest, context: Any) -> pb.CounterServiceAddResponse:
         def add(now: float) -> tuple[pb.CounterServiceAddResponse, list[Dot]]:
-            value, is_repeated, dots = self.apply_add(request, now)
-            counter = common.encode_counter(request.key, value)
-            return pb.CounterServiceAddResponse(counter=counter, repeated_request=is_repeated), dots
+            response = pb.CounterServiceAddResponse()
+            value, response.repeated_request, dots = self.apply_add(request, now)
+            common.fill_counter(response.counter, request.key, value)
+            return response, dots
 
         return await self._node.write(request, context, add)
 

@@ -4,8 +4,10 @@ import asyncio
 import contextlib
 import itertools
 import re
+import ssl
 import sys
 import tomllib
+from unittest.mock import patch
 
 import grpc
 import pytest
@@ -15,6 +17,7 @@ from gossip_grpc.embedding.bare_node import BareNode
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.security import ClusterKeyFile
 from gossip_grpc.security.cluster_key import new_key
+from gossip_grpc.server.access import certificates
 from tests.server.http2.frames import KV, put
 from tests.support.engines import ENGINES, SELECT_FOR_EMBEDDED
 from tests.support.nodes import config, until
@@ -46,6 +49,29 @@ async def test_without_the_extra_the_start_fails_with_the_command_that_installs_
     assert f"\n{pin} " in (ROOT / "deploy/requirements.txt").read_text()
     async with BareNode(config()):
         pass
+
+
+async def test_no_listener_reloads_files_that_the_engine_cannot_load(nghttp2, monkeypatch, tmp_path):
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    for name in ("old", "key"):
+        (tmp_path / name).touch(0o600)
+    (key := tmp_path / "key").write_text(new_key())
+    (old := tmp_path / "old").write_text(key.read_text())
+
+    async def read_problems(key_file):
+        async with AsyncClient(node.client_address, security=ClusterKeyFile(str(key_file))) as client:
+            return str((await client.status()).problems)
+
+    async with Node(config(cluster_key_file=str(key))) as node:
+        loaded = node.running.certificates
+        for_peers = loaded.peers.current
+        with patch.object(ssl.SSLContext, "load_cert_chain", side_effect=ssl.SSLError("too weak")):
+            key.write_text(new_key())
+            await until(lambda: "too weak" in str(loaded.reload_errors))
+            assert "too weak" in await read_problems(old)
+            assert loaded.peers.current is for_peers
+        await until(lambda: not loaded.reload_errors)
+        assert "too weak" not in await read_problems(key)
 
 
 def test_one_module_imports_the_binding():

@@ -176,6 +176,8 @@ class ReceiptIndex:
 
     def find_applied(self, key: CounterKey, request_id: str) -> Record | None:
         """Return the receipt of the first addition applied for a request, or None if this store knows of none."""
+        if (key, request_id) not in self._by_request:  # retries are rare
+            return None
         applied = [
             record
             for record in self._receipts_for((key, request_id))
