@@ -8,7 +8,8 @@ import sys
 
 import pytest
 
-from gossip_grpc import Node
+from gossip_grpc import AsyncClient, Node
+from gossip_grpc.errors import ResourceExhaustedError
 from gossip_grpc.security.access import Role, format_entry
 from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.access import certificates
@@ -275,7 +276,14 @@ async def test_no_call_fails_when_a_proxy_sends_goaway(start_node, stack, connec
 
 
 async def test_a_stream_beyond_the_limit_fails_and_calls_keep_working(node, connect):
-    for program in await connect(node.client_address):
+    # Python's program would need a polling thread for each stream, so the asyncio client stands in for it.
+    async with AsyncClient(node.client_address) as client, contextlib.AsyncExitStack() as mirrors:
+        for _ in range(990):
+            await mirrors.enter_async_context(client.kv.mirror("flags/"))
+        with pytest.raises(ResourceExhaustedError, match="create another client"):
+            await mirrors.enter_async_context(client.kv.mirror("flags/"))
+        await client.kv.put("key", "value")
+    for program in (one for one in await connect(node.client_address) if one.name != "python"):
         streams = []
         while len(streams) < 990:
             streams += [program.send("watch", "shop") for _ in range(30)]

@@ -297,7 +297,6 @@ async def test_a_mirror_leaves_a_failed_node_that_a_proxy_has_picked_for_it(
             fleet.programs.append(program)
         fleet.mirrors = {program: program.send("mirror", "flags/") for program in fleet.programs}
         await fleet.change_flags("b")
-        assert (await nodes.client("a").status()).watchers == len(commands)
         failed_at = time.monotonic()
         if fault == "hung":
             nodes.processes["a"].process.send_signal(signal.SIGSTOP)
@@ -306,6 +305,7 @@ async def test_a_mirror_leaves_a_failed_node_that_a_proxy_has_picked_for_it(
         arrivals = await fleet.change_flags("b")
     seconds = {program: round(arrival - failed_at, 1) for program, arrival in arrivals.items()}
     print(f"\nseconds until the mirror is current: {seconds}")  # noqa: T201  pytest -s
+    assert min(seconds.values()) > 1, f"a mirror was not at the failed node: {seconds}"
     assert max(seconds.values()) <= PER_CALL_PROXY_SECONDS, seconds
 
 
