@@ -22,7 +22,7 @@ def list_flaws(credentials: Credentials, peer_names: Sequence[str]) -> Iterator[
             the names and CAs that clients expect are unknown.
     """
     leaf, *intermediates = x509.load_pem_x509_certificates(credentials.certificate)
-    if not _has_supported_key(leaf):
+    if not has_supported_key(leaf):
         yield "has a type of key that gRPC cannot use (use RSA, P-256 or P-384)"
     if leaf.not_valid_after_utc < (now := datetime.now(UTC)):
         yield "has expired"
@@ -49,7 +49,8 @@ def _list_extension_flaws(leaf: x509.Certificate, peer_names: Sequence[str]) -> 
     yield from (f"lacks the name {name}" for name in peer_names if name not in names)
 
 
-def _has_supported_key(certificate: x509.Certificate) -> bool:
+def has_supported_key(certificate: x509.Certificate) -> bool:
+    """Whether gRPC can use a certificate's key with every version of TLS."""
     key = certificate.public_key()
     if isinstance(key, rsa.RSAPublicKey):  # cryptography 42 lacks the attribute
         return getattr(certificate, "public_key_algorithm_oid", None) != SignatureAlgorithmOID.RSASSA_PSS

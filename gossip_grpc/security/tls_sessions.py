@@ -15,18 +15,17 @@ from typing import Any
 from cryptography import x509
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.asymmetric import ec
 
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.platforms.files import create_temporary_directory
 from gossip_grpc.security.sources import Credentials, ReloadingCredentials
+from gossip_grpc.security.suitability import has_supported_key
 
 _RECORD_BYTES = 16_384
 
 _GRPC_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=1"
 """The ciphers that HTTP/2 allows with TLS 1.2. Python's security level would reject RSA keys that grpcio accepts."""
-
-_GRPC_CURVES = {"TLSv1.2": ("secp256r1", "secp384r1", "secp521r1"), "TLSv1.3": ("secp256r1", "secp384r1")}
 
 
 class TlsSessions:
@@ -99,9 +98,9 @@ class TlsSession:
             return True  # OpenSSL has verified it, and this parser is stricter than either library
         if any(isinstance(each, x509.KeyUsage) and not each.digital_signature for each in extensions):
             return False
-        if isinstance(key, ec.EllipticCurvePublicKey):
-            return key.curve.name in _GRPC_CURVES[str(self._tls.version())]
-        return isinstance(key, rsa.RSAPublicKey)
+        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP521R1):
+            return self._tls.version() == "TLSv1.2"
+        return has_supported_key(certificate)
 
     def describe_client(self) -> dict[str, list[bytes]]:
         """Return the client's verified certificate and its names, under the keys of gRPC's auth context."""
