@@ -49,6 +49,14 @@ async def test_a_number_is_silently_a_duration_only_if_it_looks_like_one():
             assert (done.exit_code, bool(done.stderr)) == outcome, text
 
 
+@pytest.mark.real
+async def test_a_founder_that_has_waited_for_its_seeds_has_the_whole_history(tmp_path):
+    settings = config(join=(closed_port(),), bootstrap_window=1, history_prefixes="*", data_dir=str(tmp_path))
+    async with Node(settings) as node:
+        await node.wait_ready()
+        assert (await node.kv.changes(since=time.time() - 3600)).is_complete
+
+
 async def test_a_period_may_precede_the_cluster_but_not_its_journals():
     async with Node(config("a", history_prefixes="*")) as a:
         await a.kv.put("u/1", "x")

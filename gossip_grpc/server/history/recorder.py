@@ -12,7 +12,6 @@ import sys
 import time
 from collections.abc import Iterable, Mapping
 from contextlib import suppress
-from math import inf
 from pathlib import Path
 
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
@@ -60,8 +59,13 @@ class HistoryRecorder:
         self._prefixes = tuple("" if prefix == "*" else prefix for prefix in node.config.history_prefixes)
         self._author: tuple[object, bytes] = None, b""
 
-    def start(self, stored_sequence: int) -> None:
-        """Start recording. `stored_sequence` is that of the node's last write in the data that it has loaded."""
+    def start(self, stored_sequence: int, least_generation: int) -> None:
+        """Start recording.
+
+        Args:
+            stored_sequence: that of the node's last write in the data that it has loaded.
+            least_generation: the time of this start in Unix milliseconds, which a new node takes as its generation.
+        """
         config = self._node.config
         path = Path(config.data_dir, JOURNAL_FILE) if config.data_dir else None
         if not self._prefixes:
@@ -70,14 +74,13 @@ class HistoryRecorder:
                     "history is off, but its file still has old values; delete the file", path=str(path)
                 )
             return
-        founded_at = min(self._store.origin.generation / 1000 or inf, time.time())
         self._node.journal = Journal(
             path,
             max_bytes=config.history_max_bytes,
             retention=config.history_retention,
             position=self._describe_position(stored_sequence),
             node_id=self._node_id,
-            founded_at=None if stored_sequence else founded_at,
+            founded_at=None if stored_sequence else least_generation / 1000,
         )
         self._store.registers.on_replaced = self._record_change
 

@@ -76,6 +76,11 @@ class Difference(NamedTuple):
 
 CORRECTED_RESULTS = (
     Difference(
+        "0.9.0",
+        "A printed time had no zone, so it meant another moment when pasted elsewhere",
+        "explain_describes_the_reason_for_a_status explain_says_in_words_why_a_member_is_what_it_is",
+    ),
+    Difference(
         "0.8.0",
         "The conversion that `kv load` printed for a JSON map rounded numbers. It now reads maps and CSV itself",
         """a_foreign_format_is_named_with_a_converter_that_works?JSON?map
