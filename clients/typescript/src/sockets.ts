@@ -11,16 +11,18 @@ for (const scheme of ["dns", "unix"]) {
     `gossip-grpc-${scheme}`,
     class {
       readonly #resolver: experimental.Resolver;
+      #isWanted = false;
 
       constructor(target: experimental.GrpcUri, listener: experimental.ResolverListener, options: ChannelOptions) {
         const addSignal = ({ addresses }: experimental.Endpoint) => ({
           addresses: addresses.map((address) => ({ ...address, signal: options[SIGNAL_OPTION] })),
         });
-        this.#resolver = experimental.createResolver(
-          { ...target, scheme },
-          (found, ...rest) => listener(found.ok ? { ...found, value: found.value.map(addSignal) } : found, ...rest),
-          options,
-        );
+        const forward: experimental.ResolverListener = (found, ...rest) => {
+          // grpc-js would dial a result that arrives after the close, and Node.js ignores a signal that has already aborted.
+          if (!this.#isWanted || options[SIGNAL_OPTION].aborted) return true;
+          return listener(found.ok ? { ...found, value: found.value.map(addSignal) } : found, ...rest);
+        };
+        this.#resolver = experimental.createResolver({ ...target, scheme }, forward, options);
       }
 
       static getDefaultAuthority({ path }: experimental.GrpcUri): string {
@@ -28,10 +30,12 @@ for (const scheme of ["dns", "unix"]) {
       }
 
       updateResolution(): void {
+        this.#isWanted = true;
         this.#resolver.updateResolution();
       }
 
       destroy(): void {
+        this.#isWanted = false;
         this.#resolver.destroy();
       }
     },

@@ -276,3 +276,17 @@ test("a lost write that nobody repeats fails the waits for thirty seconds", (t) 
   t.mock.method(Date, "now", () => later);
   assert.deepEqual(listNodes(), ["b"]);
 });
+
+test("a client that is closed at once opens no socket", async (t) => {
+  let connections = 0;
+  const server = createServer((socket) => {
+    connections++;
+    socket.end();
+  });
+  t.after(() => server.close());
+  await once(server.listen(0, "127.0.0.1"), "listening");
+  new Client({ address: `127.0.0.1:${server.address().port}`, logger }).close();
+  await client.put("meanwhile", "");
+  await once(connect(server.address().port, "127.0.0.1"), "close");
+  assert.equal(connections, 1);
+});
