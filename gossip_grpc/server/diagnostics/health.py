@@ -6,8 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, NamedTuple
 
-from grpc_health.v1 import health_pb2
-
 from gossip_grpc.common.client_names import CLIENT
 from gossip_grpc.common.responses import CLUSTER, VOTE
 from gossip_grpc.core.engine import Engine
@@ -15,6 +13,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
+from gossip_grpc.runtime.standard_services import health_pb2
 from gossip_grpc.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.server.methods import Caller, host_of
 from gossip_grpc.server.running_node import RunningNode
