@@ -22,7 +22,7 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies
-from tests.support.nodes import config, wait_until
+from tests.support.nodes import agree, config, settle, wait_until
 from tests.support.processes import DEADLINE
 
 CLI = (sys.executable, "-m", "gossip_grpc")
@@ -175,3 +175,23 @@ def test_a_terminated_backup_leaves_no_partial_file(tmp_path: Path) -> None:
             process.terminate()
             assert process.wait(DEADLINE) == -signal.SIGTERM
     assert names(tmp_path) == set()
+
+
+@pytest.mark.long
+async def test_a_strict_cluster_is_rebuilt_from_one_backup_under_its_old_names(tmp_path: Path) -> None:
+    """The order of docs/kubernetes.md: the restored node first, and then the empty ones."""
+
+    def start(name: str, *seeds: Node, disks: str) -> Node:
+        return Node(config(name, *seeds, data_dir=str(tmp_path / disks / name), strict_conditions="on"))
+
+    async with start("a", disks="old") as a, start("b", a, disks="old") as b, start("c", a, disks="old") as c:
+        await settle(a, b, c)
+        await c.kv.create("before", "1", timeout=DEADLINE)
+        await agree(a, b, c)
+        saved = b"".join([data async for data in b.backup()])
+    copies.restore(io.BytesIO(saved), tmp_path / "new" / "a", "a")
+    async with start("a", disks="new") as a:
+        await a.wait_ready()
+        async with start("b", a, disks="new") as b, start("c", a, disks="new") as c:
+            await settle(a, b, c)
+            await c.kv.apply(conditions={"before": await c.kv.get("before")}, put={"after": "2"}, timeout=DEADLINE)

@@ -346,14 +346,14 @@ def played(event: Event, every: int) -> dict[str, Any]:
     return {"interval": f"{TICK}s", "input_series": list(scraped(event, every)), "promql_expr_test": looks}
 
 
-def promtool(folder: Path, *tests: Mapping[str, Any]) -> subprocess.CompletedProcess[str]:
+def promtool(folder: Path, *tests: Mapping[str, Any], every: str = "15s") -> subprocess.CompletedProcess[str]:
     """Run tests of the rules."""
     command = shutil.which("promtool")
     if command is None:
         assert not IN_CI, "promtool is not on PATH, and CI=true does not allow a test to be skipped"
         pytest.skip("promtool is not on PATH")
     file = folder / "week.yaml"
-    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": "15s", "tests": tests}))
+    file.write_text(json.dumps({"rule_files": [str(RULES)], "evaluation_interval": every, "tests": tests}))
     return subprocess.run([command, "test", "rules", str(file)], capture_output=True, text=True, check=False)
 
 
@@ -374,7 +374,7 @@ def test_a_backup_is_missed_after_26_hours(tmp_path: Path, samples: str, hour: i
         {"expr": fires, "eval_time": f"{hour}h15m", "exp_samples": [{"labels": "{}", "value": 1}]},
     ]
     series = [{"series": 'gossip_last_backup_timestamp_seconds{job="gossip", instance="a"}', "values": samples}]
-    found = promtool(tmp_path, {"interval": "5m", "input_series": series, "promql_expr_test": looks})
+    found = promtool(tmp_path, {"interval": "5m", "input_series": series, "promql_expr_test": looks}, every="5m")
     assert found.returncode == 0, found.stdout + found.stderr
 
 
