@@ -23,6 +23,7 @@ from typing import NamedTuple, TypeAlias, TypeVar
 
 from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.core.conditions.changes import Change, Decision, Outcome, find_last_writes
+from gossip_grpc.core.conditions.watchdog import PROBE_AFTER
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.session import Session
@@ -31,8 +32,8 @@ from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 RETRY_BACKOFF = Backoff(0.01, 0.2)
 """Seconds between two attempts of a call, while the deciding member changes, waits, or cannot be reached."""
 
-CHECK_INTERVAL = 0.2
-"""Seconds after which a call that expects to be woken checks on the deciding member."""
+FORWARD_CHECK_INTERVAL, QUEUE_CHECK_INTERVAL = 0.1, 0.5
+"""Seconds after which a call that expects to be woken checks the deciding member: from another node, and at it."""
 
 MIN_ATTEMPT_SECONDS, ATTEMPT_SHARE = 0.05, 0.2
 """No further attempt begins with less of the call's time left, because its outcome would probably be unknown."""
@@ -157,7 +158,7 @@ class ConditionalCall:
         if isinstance(outcome, UnsentError) or _is_unknown(outcome):
             yield Input(partial(self.engine.probe_deciding_member, name))
         else:
-            conditions.watchdog.record_response(name)
+            conditions.watchdog.record_response(name, self.clock())
         if isinstance(outcome, ProtocolError):
             raise outcome
         return outcome
@@ -166,14 +167,14 @@ class ConditionalCall:
         """Wait for a member that may hang. A change that cannot take effect twice is also offered to its successor."""
         second: Result | ProtocolError | None = None
         may_repeat = self.change.applies_at_most_once
-        yield Sleep(CHECK_INTERVAL, forward)
+        yield Sleep(PROBE_AFTER, forward)
         while forward.outcome is None:
-            if self.clock() > self.deadline + CHECK_INTERVAL:
+            if self.clock() > self.deadline + FORWARD_CHECK_INTERVAL:
                 return unknown_outcome_error(f"the deciding member {forward.member} did not respond")
             name = self.engine.conditions.order.select_member()
-            if name == forward.member:
+            if name == forward.member and self.engine.conditions.watchdog.is_probe_due(name, self.clock()):
                 yield Input(partial(self.engine.probe_deciding_member, name))
-            elif may_repeat:
+            elif name != forward.member and may_repeat:
                 try:
                     second = yield from self._attempt_at(name)
                 except ProtocolError as error:
@@ -181,7 +182,7 @@ class ConditionalCall:
                 if _is_applied(second):
                     return second
                 may_repeat = isinstance(second, ProtocolError) and self.may_retry(second)
-            yield Sleep(CHECK_INTERVAL / 2, forward)
+            yield Sleep(FORWARD_CHECK_INTERVAL, forward)
         # The conflict of one attempt may be the effect of the other.
         return second if second and _is_unknown(second) and not _is_applied(forward.outcome) else forward.outcome
 
@@ -218,7 +219,7 @@ class ConditionalCall:
             left = (self.deadline if is_proposed else decision.give_up_at) - self.clock()
             if left <= 0 or not (is_proposed or decision.outcome is Outcome.UNDECIDED):
                 break
-            delay = CHECK_INTERVAL if decision.obstacle is None else RETRY_BACKOFF.delay(next(retries))
+            delay = QUEUE_CHECK_INTERVAL if decision.obstacle is None else RETRY_BACKOFF.delay(next(retries))
             yield Sleep(left if is_proposed else min(delay, left), decision)
         if decision.outcome is Outcome.UNDECIDED or (is_proposed and not decision.records):
             raise decision.obstacle or conditions.explain_wait(decision, self.clock())

@@ -262,7 +262,7 @@ class Decider:
     def on_vote(self, request: Call | CommitRequest, sender: Origin | None, vote: Vote | None, now: float) -> None:
         """Handle the result of a push or a commit. `sender` is None after a failure."""
         if sender is not None:
-            self.watchdog.record_response(sender.node_id)
+            self.watchdog.record_response(sender.node_id, now)
         self.proposer.is_active |= self._reservation.on_vote(request, sender, vote, now)
 
     def holds_up_leave(self) -> bool:

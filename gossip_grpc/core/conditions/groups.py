@@ -48,11 +48,12 @@ class GroupBuilder:
         self._outbox = outbox
         self._rng = rng
         self._turns = Turns()
+        self._decided_at = store.now
         self._origin, self._sequence = Origin(store.origin.node_id, 0), 0
 
     def decide_calls(self, previous: tuple[Record, ...], now: float) -> tuple[Record, ...] | None:
         """Return the records of the next group, or None if no call can be decided now."""
-        self.deadline, turns = inf, self._turns
+        self.deadline, self._decided_at, turns = inf, now, self._turns
         if self.waiting and _count_bytes(previous) > MAX_CARRIED_BYTES:
             return ()
         written: dict[str, Record] = {}
@@ -68,7 +69,7 @@ class GroupBuilder:
                 size += _count_bytes(call.records)
                 written.update((record.slot, record) for record in call.records)
                 if call.conflict is not None and not has_turn:
-                    turns.offer_turn(call)
+                    turns.offer_turn(call, now)
         return tuple(written.values()) if self.proposed else None
 
     def _try_decide(self, call: Decision, written: dict[str, Record], now: float) -> bool:
@@ -119,7 +120,7 @@ class GroupBuilder:
             call.outcome = Outcome.CONFIRMED if is_chosen else Outcome.UNKNOWN if call.records else Outcome.UNDECIDED
         self._outbox.add(*map(DecisionProgress, self.proposed))
         self.proposed = {}
-        self._turns.begin_turns(now)
+        self._turns.begin_turns(now, now - self._decided_at)
 
     def return_waiting_calls(self) -> None:
         """Wake the waiting calls, so that they find the member that decides now."""

@@ -12,19 +12,21 @@ from typing import NamedTuple
 
 from gossip_grpc.core.conditions.changes import Decision
 
-TURN_SECONDS = 0.2
-"""The time in which a client must return after its conflict."""
+MIN_TURN_SECONDS, MAX_TURN_SECONDS, TURN_PER_ROUND_TRIP = 0.2, 1.0, 10
+"""The time in which a client must return after its conflict. Slow voters indicate that clients are slow too."""
 
-PAUSE_SECONDS = 1.0
-"""The time for which a key has no turns after one has lapsed. Slow clients therefore delay others only a little."""
+MAX_LAPSES, PAUSE_SECONDS = 3, 2.0
+"""After this many unused turns in a row, a key has none for this long. Its clients may never return in time."""
 
-MAX_WAIT_SECONDS = 2.0
+MAX_WAIT_SECONDS = 5.0
 """The longest wait for a turn. A call also keeps half of its time."""
 
 
 class _Turn(NamedTuple):
     client: str
-    begins_at: float  # infinite until the client is sent its conflict
+    earlier_lapses: int
+    begins_at: float = inf  # when the client is sent its conflict
+    ends_at: float = inf
 
 
 class Turns:
@@ -36,9 +38,9 @@ class Turns:
     def has_turn(self, call: Decision, now: float) -> bool:
         """Whether a call is the attempt for which its key is kept."""
         turn = self._turns.get(call.updated_key)
-        if turn is None or turn.client != call.client:
-            return False
-        return turn.begins_at <= call.begun_at and now < turn.begins_at + TURN_SECONDS
+        return (
+            turn is not None and turn.client == call.client and turn.begins_at <= call.begun_at and now < turn.ends_at
+        )
 
     def end_turn(self, call: Decision) -> None:
         """Free the key of a call that `has_turn`."""
@@ -48,18 +50,19 @@ class Turns:
         """Return the time until which a call must leave its key to another client."""
         if (turn := self._turns.get(call.updated_key)) is None:
             return -inf
-        patience = min(MAX_WAIT_SECONDS, (call.give_up_at - call.begun_at) / 2)
-        return min(turn.begins_at + TURN_SECONDS, call.begun_at + patience)
+        return min(turn.ends_at, call.begun_at + min(MAX_WAIT_SECONDS, (call.give_up_at - call.begun_at) / 2))
 
-    def offer_turn(self, call: Decision) -> None:
+    def offer_turn(self, call: Decision, now: float) -> None:
         """Keep a key for a call that has had a conflict, unless the key has a turn or a pause already."""
-        if call.updated_key is not None:
-            self._turns.setdefault(call.updated_key, _Turn(call.client, inf))
+        last = self._turns.get(call.updated_key) or _Turn("", -1, now, now)
+        if call.updated_key is not None and now >= last.ends_at and last.earlier_lapses + 1 < MAX_LAPSES:
+            self._turns[call.updated_key] = _Turn(call.client, last.earlier_lapses + 1)
 
-    def begin_turns(self, now: float) -> None:
+    def begin_turns(self, now: float, round_trip: float) -> None:
         """Start the time of the offered turns, and end the pauses that are over."""
+        end = now + min(max(MIN_TURN_SECONDS, TURN_PER_ROUND_TRIP * round_trip), MAX_TURN_SECONDS)
         self._turns = {
-            key: turn._replace(begins_at=now) if turn.begins_at == inf else turn
+            key: turn._replace(begins_at=now, ends_at=end) if turn.ends_at == inf else turn
             for key, turn in self._turns.items()
-            if now < turn.begins_at + TURN_SECONDS + PAUSE_SECONDS
+            if now < turn.ends_at + PAUSE_SECONDS
         }

@@ -19,6 +19,9 @@ from gossip_grpc.core.model.loop_lag import LoopLagDetector
 MIN_SILENCE, SILENCE_PER_PAUSE = 0.7, 0.175
 """Seconds for which a probe may stay unanswered. They grow with `acceptable_pause` beyond its default."""
 
+PROBE_AFTER = 0.2
+"""Seconds without any response of the deciding member after which a waiting call has it probed."""
+
 LAGS_PER_PROBE = 4
 """A node that is short of CPU adds its lag this often."""
 
@@ -52,6 +55,11 @@ class Watchdog:
         self._outbox = outbox
         self._timeout = max(MIN_SILENCE, SILENCE_PER_PAUSE * acceptable_pause)
         self._probed = ""
+        self._last_response = "", -inf
+
+    def is_probe_due(self, name: str, now: float) -> bool:
+        """Whether a member is neither being probed, nor has just responded."""
+        return name != self._probed and (name != self._last_response[0] or now >= self._last_response[1] + PROBE_AFTER)
 
     def probe_member(self, name: str, now: float) -> None:
         """Probe a member that has not responded to a call yet."""
@@ -59,8 +67,9 @@ class Watchdog:
             self._probed, self.deadline = name, now + self._timeout + LAGS_PER_PROBE * self._lag.seconds
             self._outbox.add(Call(self._membership.directory.peer(name), PushRequest(is_urgent=True)))
 
-    def record_response(self, name: str) -> None:
+    def record_response(self, name: str, now: float) -> None:
         """A member has responded to the probe, or to any other call."""
+        self._last_response = name, now
         if name == self._probed:
             self._probed, self.deadline = "", inf
 

@@ -3,7 +3,7 @@
 import pytest
 
 from gossip_grpc.core.conditions.changes import Change, Outcome
-from gossip_grpc.core.conditions.turns import PAUSE_SECONDS, TURN_SECONDS
+from gossip_grpc.core.conditions.turns import MAX_LAPSES, MIN_TURN_SECONDS, PAUSE_SECONDS
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.writing.writes import PutEntry
@@ -175,11 +175,11 @@ def test_a_key_is_kept_for_the_loser_but_only_briefly_and_then_not_for_a_while()
     stale = entry = world.hosts["n1"].store.registers.get("list")
     (entry,) = choose(world, replacement(entry)).records
     waits = []
-    for pause in (0, 0, PAUSE_SECONDS):
+    for pause in [*[0] * MAX_LAPSES, 0, PAUSE_SECONDS]:
         world.run_until(world.now + pause)
         choose(world, creation("list"))
         assert choose(world, replacement(stale), client="absent").conflict
         begun = world.now
         (entry,) = choose(world, replacement(entry), client="eager").records
         waits.append(world.now - begun)
-    assert waits == pytest.approx([TURN_SECONDS, 0, TURN_SECONDS], abs=0.02)
+    assert waits == pytest.approx([*[MIN_TURN_SECONDS] * MAX_LAPSES, 0, MIN_TURN_SECONDS], abs=0.02)
