@@ -18,10 +18,10 @@ STEPS = 250
 class Duel:
     """Five nodes without links and rounds. Their beliefs, their network and the wanted voters change all the time."""
 
-    def __init__(self, seed, patch):
+    def __init__(self, patch, seed=0, voters=0):
         self.rng = rng = random.Random(seed)
         self.names = [f"n{number}" for number in range(1, 6)]
-        self.wanted, self.believers = self.names[: rng.choice([3, 5])], {"n1"}
+        self.wanted, self.believers = self.names[: voters or rng.choice([3, 5])], {"n1"}
         self.change_share = rng.choice([0, 0.1])
         patch.setattr(DecidingOrder, "select_member", lambda order: self.select_member(order._store))  # noqa: SLF001  its node
         patch.setattr(VoterRules, "_select_candidates", lambda _: self.wanted)
@@ -32,7 +32,11 @@ class Duel:
         patch.setattr(scheduler, "MAX_RESPONSE_TIMEOUT", 0.06)
         disks = "; ".join(f"at 0s disk {name} {rng.choice([1, 3, 12])}ms" for name in self.names)
         cluster = "cluster 5 strict=on links=off heartbeat=1h pause=2h interval=1h timeout=60ms bootstrap=100ms"
-        self.world = play(f"{cluster}; network duplicate=5% reorder=2%; {disks}; at 1s update n1 list", 2.0)
+        network = "latency=2ms" if voters else "duplicate=5% reorder=2%"
+        self.world = play(
+            f"{cluster}; network {network}; {disks}; at 1s update n1 list",
+            2.0,
+        )
 
     def select_member(self, store):
         return store.origin.node_id if store.origin.node_id in self.believers else min(self.believers)
@@ -65,13 +69,13 @@ class Duel:
 
 
 def run_duel(seed, patch):
-    duel = Duel(seed, patch)
+    duel = Duel(patch, seed)
     for _ in range(STEPS):
         duel.take_step()
     duel.converge()
     return finish(duel.world, duel.world.now)
 
 
-@pytest.mark.parametrize("seed", range(3))
+@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 10))])
 def test_the_calls_of_duelling_members_form_one_sequence(seed, monkeypatch):
     assert run_duel(seed, monkeypatch).count(ACKNOWLEDGED) > 20

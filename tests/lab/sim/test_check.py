@@ -86,6 +86,9 @@ DIRECTED_SCHEDULES = {
     "nothing-is-void": "increment-retried-on-another-node",
     "fingerprints-not-compared": "record-lost-by-corruption",
     "disk-keeps-what-is-gone": "restart-after-an-overwrite",
+    "grant-counts-without-data": "successor-lacks-a-stored-group",
+    "restart-forgets-promise": "voter-restarts-with-a-held-group",
+    "voters-change-in-one-step": "voters-shrink-in-a-partition",
 }
 """Faults that only a long or slow search of random schedules exposes, each with a directed schedule that does."""
 
@@ -134,19 +137,23 @@ FIRST_SEED = {
     "wrong-clock-decides": 11,
     "stalled-member-decides": 18,
     "uncommitted-decision-acknowledged": 119,
-    "old-generation-not-awaited": 52,
+    "old-generation-not-awaited": 54,
     "handover-not-awaited": 7,
     "unsynced-node-decides": 1,
     "decision-not-relayed": 1,
     "majority-ignored": 2,
-    "ranges-overlap": 4,
-    "grant-counts-without-data": 47,
-    "write-above-ceiling": 13,
-    "write-not-confirmed": 2,
-    "copy-counts-without-promise": 21,
-    "voters-change-in-one-step": 6,
-    "empty-voter-keeps-its-vote": 76,
-    "restart-forgets-promise": 51,
+    "ranges-overlap": 52,
+    "write-above-ceiling": 30,
+    "write-not-confirmed": 4,
+    "copy-counts-without-promise": 4,
+    "group-shown-before-chosen": 4,
+    "conflict-not-confirmed": 10,
+    "newest-group-not-completed": 11,
+    "stop-retires-voter": 17,
+    "reaped-voters-ignored": 99,
+    "member-without-quorum-stays": 27,
+    "fast-clock-frees-key": 22,
+    "empty-voter-keeps-its-vote": 113,
 }
 """A seed that is known to expose a fault. It is only tried first, so a stale entry costs time but fails no test."""
 
