@@ -1,0 +1,62 @@
+"""Porcupine accepts the simulated histories of `strict_conditions`, and rejects those of faulty code."""
+
+import pytest
+
+from gossip_grpc.core.model.records import value_of
+from gossip_grpc.errors import Reason
+from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.conditions.generate_strict import generate_strict_conditions
+from gossip_grpc.lab.sim.conditions.serial import PENDING
+from gossip_grpc.lab.sim.conditions.workload import BRIEF_PREFIX
+from gossip_grpc.lab.sim.faults import plant_fault
+from gossip_grpc.lab.sim.history import ACKNOWLEDGED
+from gossip_grpc.lab.sim.schedule import parse
+from tests.field.linearizability import History
+
+pytestmark = pytest.mark.long
+
+OUTCOMES = {
+    ACKNOWLEDGED: "ok",
+    Reason.CONDITION_FAILED: "conflict",
+    Reason.OUTCOME_UNKNOWN: "unknown",
+    PENDING: "unknown",
+}
+
+
+def simulate(text, seed=0):
+    """Return the history of a scenario, without the keys that expire, which the simulator's own checker covers."""
+    world, history = Simulation(parse(text), seed), History()
+    world.run_until(world.schedule.actions[-1].time + 10)
+    for call in world.conditions.calls:
+        if not any(key.startswith(BRIEF_PREFIX) for key in call.read):
+            conditions = {key: value_of(entry) if entry else "" for key, entry in call.read.items()}
+            writes = dict.fromkeys(call.change.deletes, "") | {put.key: put.value for put in call.change.puts}
+            outcome, conflict = OUTCOMES.get(call.outcome), call.conflict.key if call.conflict else ""
+            history.add_call(call.called_at, min(call.returned_at, world.now), conditions, writes, outcome, conflict)
+    registers = world.live_hosts()[0].store.registers
+    history.add_final_read(world.now, {key: value_of(registers.get(key)) for key in registers.keys.after()})
+    return history
+
+
+@pytest.mark.parametrize("seed", range(12))
+def test_generated_histories_are_linearizable(seed):
+    history = simulate(generate_strict_conditions(seed), seed)
+    assert history.counts["ok"] > 2
+    assert history.is_linearizable()
+
+
+@pytest.mark.parametrize(
+    ("fault", "calls"),
+    [
+        ("group-shown-before-chosen", "at 2s transfer n1 x y; at 9s transfer n2 y z"),
+        ("group-shown-before-chosen", "at 2s update-if n1 result job; at 9s update-if n2 job result"),
+        ("conflict-not-confirmed", "at 2s remove n2 taken; at 3600ms create n1 taken"),
+        ("write-not-confirmed", "at 2s create n1 name; at 9s create n2 name"),
+    ],
+)
+def test_the_history_of_a_planted_fault_is_rejected(fault, calls):
+    text = f"cluster 3 strict=on; at 1900ms create n1 taken; at 2s cut n1 | n2 n3; {calls}; at 12s heal"
+    text = text.replace(";", "\n")
+    assert simulate(text).is_linearizable()
+    with plant_fault(fault):
+        assert not simulate(text).is_linearizable()
