@@ -27,6 +27,7 @@ from bench import (
     sites,
     stock_calls,
     stores,
+    strict,
     updates,
     wan,
     write_budget,
@@ -45,6 +46,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         full_load.BENCHMARK,
         latency.BENCHMARK,
         updates.BENCHMARK,
+        strict.BENCHMARK,
         stores.BENCHMARK,
         write_budget.BENCHMARK,
         # Many clients

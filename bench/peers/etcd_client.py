@@ -21,12 +21,16 @@ message_type { name: "Range"
 message_type { name: "RangeResponse" field { name: "kvs" number: 2 type_name: ".KeyValue" label: LABEL_REPEATED } }
 message_type { name: "Put"
   field { name: "key" number: 1 type: TYPE_BYTES } field { name: "value" number: 2 type: TYPE_BYTES } }
-message_type { name: "Operation" field { name: "put" number: 2 type_name: ".Put" } }
+message_type { name: "Operation"
+  field { name: "range" number: 1 type_name: ".Range" } field { name: "put" number: 2 type_name: ".Put" } }
+message_type { name: "Result" field { name: "range" number: 1 type_name: ".RangeResponse" } }
 message_type { name: "Compare" field { name: "target" number: 2 type: TYPE_INT32 }
   field { name: "key" number: 3 type: TYPE_BYTES } field { name: "mod_revision" number: 6 type: TYPE_INT64 } }
 message_type { name: "Txn" field { name: "compare" number: 1 type_name: ".Compare" label: LABEL_REPEATED }
-  field { name: "success" number: 2 type_name: ".Operation" label: LABEL_REPEATED } }
-message_type { name: "TxnResponse" field { name: "succeeded" number: 2 type: TYPE_BOOL } }
+  field { name: "success" number: 2 type_name: ".Operation" label: LABEL_REPEATED }
+  field { name: "failure" number: 3 type_name: ".Operation" label: LABEL_REPEATED } }
+message_type { name: "TxnResponse" field { name: "succeeded" number: 2 type: TYPE_BOOL }
+  field { name: "responses" number: 3 type_name: ".Result" label: LABEL_REPEATED } }
 message_type { name: "Watch" field { name: "create" number: 1 type_name: ".Range" } }
 """
 _TYPES: dict[str, Any] = message_factory.GetMessages([text_format.Parse(_SCHEMA, descriptor_pb2.FileDescriptorProto())])
@@ -37,6 +41,7 @@ _COMPARE_MOD_REVISION = 2
 
 _OPTIONS = [
     ("grpc.enable_http_proxy", 0),
+    ("grpc.use_local_subchannel_pool", 1),
     # Otherwise the wait for a starting server would be rounded up to gRPC's backoff.
     ("grpc.initial_reconnect_backoff_ms", 100),
     ("grpc.max_reconnect_backoff_ms", 100),
@@ -60,14 +65,16 @@ class EtcdClient:
         await self._call("Txn", _TYPES["Txn"](success=puts))
 
     async def update(self, key: str, value: str) -> None:
-        """Read a key, and replace its value in a transaction that requires the revision that was read."""
+        """Read a key, and replace its value in a transaction that requires its revision, until one succeeds."""
         raw = await self._call("Range", _TYPES["Range"](key=key.encode(), serializable=True))
         (pair,) = _TYPES["RangeResponse"].FromString(raw).kvs
-        compare = {"target": _COMPARE_MOD_REVISION, "key": pair.key, "mod_revision": pair.mod_revision}
-        put = {"put": {"key": pair.key, "value": value.encode()}}
-        raw = await self._call("Txn", _TYPES["Txn"](compare=[compare], success=[put]))
-        if not _TYPES["TxnResponse"].FromString(raw).succeeded:
-            raise RuntimeError(f"another client has changed {key}")
+        put, read = {"put": {"key": pair.key, "value": value.encode()}}, {"range": {"key": pair.key}}
+        while True:
+            compare = {"target": _COMPARE_MOD_REVISION, "key": pair.key, "mod_revision": pair.mod_revision}
+            raw = await self._call("Txn", _TYPES["Txn"](compare=[compare], success=[put], failure=[read]))
+            if (response := _TYPES["TxnResponse"].FromString(raw)).succeeded:
+                return
+            (pair,) = response.responses[0].range.kvs
 
     async def read_prefix(self, prefix: str) -> dict[str, str]:
         """Return the keys that have a prefix."""

@@ -103,7 +103,7 @@ async def etcd_leader() -> AsyncIterator[Server]:
             while not await asyncio.to_thread(_is_etcd_leader, members[0][0]):
                 members.rotate()
                 await asyncio.sleep(0.1)
-        yield Server(members[0][0], [pid for _, pid in members])
+        yield Server(members[0][0], [pid for _, pid in members], [address for address, _ in members])
 
 
 SERVERS: dict[str, Callable[[], contextlib.AbstractAsyncContextManager[Server]]] = {
