@@ -15,7 +15,6 @@ from gossip_grpc.core.conditions.proposer import Proposer
 from gossip_grpc.core.conditions.reservation import Reservation
 from gossip_grpc.core.conditions.site_voters import VoterRules
 from gossip_grpc.core.conditions.watchdog import Watchdog
-from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.failure_detection import FailureDetection
 from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.deciding import DecidingOrder
@@ -96,7 +95,7 @@ class Decider:
         self._offered_voters: dict[str, SiteVoters] = {}
         self._revision = -1
         self._is_selected = False
-        self._knows_setting = self.is_strict  # whether any member has had it, which spares other sites all the rest
+        self._knows_setting = self.is_strict  # whether any member has had it, which spares other clusters all the rest
 
     @property
     def is_enforced(self) -> bool:
@@ -158,10 +157,7 @@ class Decider:
             if name in store.members() and not self._membership.is_remote(name):
                 self._promises.learn_voters(voters)
         self._offered_voters.clear()
-        members = map(member_of, store.members().values())
-        self._knows_setting = (
-            self._knows_setting or store.promise.voters.clock > 0 or any(map(has_strict_conditions, members))
-        )
+        self._knows_setting |= store.promise.voters.clock > 0 or lifecycle.has_seen_strict_member
         self.order.skips_doubted = is_enforced = self.is_enforced
         if not self.is_strict and not is_enforced:  # the promise would be outdated when the setting returns
             store.save_promise(Promise(standing=store.promise.standing))

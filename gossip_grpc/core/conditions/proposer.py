@@ -87,8 +87,9 @@ class Proposer:
         if not is_deciding:
             self._end_turn(now)
         elif self.proposal is None and (self._groups.waiting or self._blocked_since < inf or self._is_barrier_due()):
-            reserves = not self._try_propose(now)
-            self._blocked_since = min(self._blocked_since, now) if reserves or self.proposal else inf
+            has_grants = self._try_propose(now)
+            self._blocked_since = min(self._blocked_since, now) if self.proposal or not has_grants else inf
+            reserves = not has_grants or (self._is_established and self._rules.is_change_due())
         self._reservation.ask_voters(self.proposal, now, reserves=reserves)
         self.is_active = reserves
         self.deadline = min(self.deadline, self._reservation.deadline)
@@ -123,7 +124,7 @@ class Proposer:
         return self._store.promise.held.position > last.group.position or rules.is_change_due()
 
     def _try_propose(self, now: float) -> bool:
-        """Propose whatever is due. Returns False if that needs more grants."""
+        """Propose whatever is due. Returns False without the grants of a quorum."""
         self._store.clock.tick(self._store.unix_time)  # the next clocks are now known, and a range begins there
         grants, last = self._reservation.list_usable_grants(), self._last
         if not self._reservation.is_sufficient(grants):
@@ -140,7 +141,7 @@ class Proposer:
             self._reservation.keep_range(now)
         else:
             self.deadline = self._groups.deadline
-        return not self._rules.is_change_due() or self.proposal is not None
+        return True
 
     def select_newest(self, groups: list[Group]) -> Group:
         """Return the only group that may have been chosen without being stored. The first wins a tie."""

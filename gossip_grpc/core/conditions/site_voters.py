@@ -88,6 +88,7 @@ class VoterRules:
             is_enforced = bool(named) or not lenient
         else:
             is_enforced = len(named - excused) > lenient or (bool(strict) and not lenient)
+            is_enforced |= self._view.is_enforced and bool(self.find_reaped_founders())
         return VoterView(
             candidates,
             asked,

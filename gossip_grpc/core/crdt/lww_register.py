@@ -212,7 +212,8 @@ def is_lost_update(received: Record, held: Record, own: Origin) -> bool:
     may just be an overwritten value that arrives late. So one node counts each conflict.
     """
     return (
-        held.origin == own
+        held.origin.node_id == own.node_id
+        and held.origin >= own  # strict conditional writes have a later generation
         and held.kind is _REGISTER
         and received.origin.node_id != own.node_id
         and received.content != held.content

@@ -36,7 +36,7 @@ from gossip_grpc.core.node.identity import NodeIdConflicts, Seniority, next_gene
 from gossip_grpc.core.node.joining import JoinTracker
 from gossip_grpc.core.node.lease_recovery import LeaseRecovery
 from gossip_grpc.core.node.write_order import WriteOrder
-from gossip_grpc.core.replica.compatibility import is_branch
+from gossip_grpc.core.replica.compatibility import has_strict_conditions, is_branch
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import NotReadyError
 
@@ -86,6 +86,7 @@ class Lifecycle:
     Attributes:
         stage: the current stage.
         is_synced: whether the node has synced with a peer.
+        has_seen_strict_member: whether any member of any site has had `strict_conditions`.
         member: the current content of the node's member record.
         former_run: None unless the node has started from a disk on which it was a member.
     """
@@ -112,7 +113,7 @@ class Lifecycle:
     ) -> None:
         self.stage = Stage.JOINING
         self._derived_stage: Stage | None = None  # the stage at the last `update_derived_state`
-        self.is_synced = False
+        self.is_synced = self.has_seen_strict_member = False
         self.member = member
         self.joining = joining
         own = store.members().get(store.origin.node_id)
@@ -325,6 +326,8 @@ class Lifecycle:
         else:
             self._reconfiguration.schedule_check(now)
         quorum.on_member_changes(changes)
+        records = filter(None, (self._store.members().get(change.node_id) for change in changes))
+        self.has_seen_strict_member |= any(has_strict_conditions(member_of(record)) for record in records)
         self._write_order.update_members((change.node_id for change in changes), quorum.missing)
         # A member that was away this long may have reaped this node. A round would reveal that, but an idle cluster
         # runs few rounds.

@@ -183,3 +183,12 @@ def test_a_key_is_kept_for_the_loser_but_only_briefly_and_then_not_for_a_while()
         (entry,) = choose(world, replacement(entry), client="eager").records
         waits.append(world.now - begun)
     assert waits == pytest.approx([*[MIN_TURN_SECONDS] * MAX_LAPSES, 0, MIN_TURN_SECONDS], abs=0.02)
+
+
+def test_a_strict_write_counts_as_the_deciding_members_own():
+    split = "at 4s cut n1 | n2; at 4s n2 put list plain; at 4100ms update n1 list; at 5s heal"
+    world = play(f"cluster 1 strict=on; at 1s join n2 non-voter; {split}", 4.5)
+    assert world.hosts["n1"].engine.confirmations.count_only_at_node(world.now).writes == 1
+    world.run_until(15.0)
+    assert world.hosts["n1"].engine.confirmations.count_only_at_node(world.now).writes == 0
+    assert world.hosts["n1"].store.discarded_writes == 1

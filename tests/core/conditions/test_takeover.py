@@ -74,3 +74,8 @@ def test_one_broken_link_never_stops_updates(cluster):
     calls = "; ".join(f"at {time}s update n{1 + time % 2} list" for time in range(3, 45, 3))
     world = play(f"{cluster}; at 2s cut n1 | n2; {calls}", 2.0)
     assert set(finish(world, 50.0)) == {ACKNOWLEDGED}
+
+
+def test_without_the_setting_only_the_failure_detector_replaces_a_member():
+    world = play("cluster 3 pause=60s; at 2s pause n1; at 2s update n2 list", 10.0)
+    assert (world.conditions.outcomes, deciding_members(world)) == ([Reason.OUTCOME_UNKNOWN], {"n1"})

@@ -282,3 +282,17 @@ def test_a_replacement_comes_in_sync_although_its_site_has_no_quorum():
 def test_without_the_setting_a_vote_counts_once_the_cluster_has_committed_it():
     world = play("cluster 2; at 1s join n3; at 1s join n4 non-voter", 5.0)
     assert [world.hosts[name].engine.conditions.rules.has_vote() for name in ("n3", "n4")] == [True, False]
+
+
+def test_a_candidate_that_cannot_vote_does_not_cost_the_deciding_member_its_role():
+    world = play(f"{STRICT}; at 1s cut n1 | n4; at 1s join n4 via n2; at 9s update n1 list", 8.0)
+    assert describe_problems(world, "n1") == ""
+    assert finish(world, 10.0) == [ACKNOWLEDGED]
+    assert world.hosts["n1"].engine.conditions.order.select_member() == "n1"
+
+
+def test_a_non_voter_that_never_learned_the_voters_still_obeys_them_after_reaping(monkeypatch):
+    monkeypatch.setattr("gossip_grpc.core.conditions.decider.MAX_OFFERS", 0)
+    exile = "at 1s join n4 non-voter lenient; at 3s cut n4 | n1 n2 n3; at 50s update n4 list"
+    world = play(f"{STRICT} reap=10s; {exile}", 51.0)
+    assert (list(world.hosts["n4"].store.members()), world.conditions.outcomes) == (["n4"], [Reason.NO_MAJORITY])
