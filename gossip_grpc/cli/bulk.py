@@ -459,7 +459,7 @@ class _EntryReader:
         """Yield the non-empty lines."""
         return filter(None, map(str.rstrip, self._read_lines()))
 
-    def _read_lines(self, max_bytes: int = input_files.MAX_FILE_BYTES) -> Iterator[str]:
+    def _read_lines(self, max_bytes: int | None = None) -> Iterator[str]:
         for line in input_files.read_lines(self._file, max_bytes):
             self._line += 1
             self._read += len(line.encode())

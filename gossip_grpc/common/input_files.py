@@ -67,12 +67,13 @@ def read_bytes(file: IO[bytes], name: str) -> bytes:
     return found
 
 
-def read_lines(file: IO[bytes], max_bytes: int = MAX_FILE_BYTES) -> Iterator[str]:
+def read_lines(file: IO[bytes], max_bytes: int | None = None) -> Iterator[str]:
     """Yield the lines of an open file of any size as they arrive, with only one in memory at a time.
 
     Raises:
         ConfigError: the next line is too long or is not text. The message starts with its number.
     """
+    max_bytes = max_bytes or MAX_FILE_BYTES
     line = file.read(1)
     encoding = _detect_encoding(line)
     end = "\n".encode(encoding)
