@@ -258,3 +258,20 @@ def test_a_node_has_no_count_for_its_site_while_its_gateway_cannot_report_progre
     drivers = [world.copies.find_driver(name) for name in ("n2", "n3", "n4")]
     has_bridge = [any(map(one.engine.membership.is_remote, one.engine.view.broadcast.links)) for one in drivers]
     assert [one.counts.count_only_at_site(one.now) is not None for one in drivers] == has_bridge != [True] * 3
+
+
+def test_a_wait_ends_if_more_copies_than_it_needs_arrive_together():
+    wait = start_wait(simulate("cluster 3", 2), "n1")
+    wait.advance(2.0)
+    wait.advance(2.1)
+    assert len(answer(wait, 2.1, n2=Durability.MEMORY, n3=Durability.MEMORY)) == 2
+
+
+def test_a_member_that_keeps_declining_is_asked_less_and_less_often():
+    wait, asked_at = start_wait(simulate("cluster 2", 2), "n1"), []
+    for now in (2 + step / 100 for step in range(400)):
+        wait.advance(now)
+        if wait.queries:
+            asked_at.append(now)
+            answer(wait, now, n2=Durability.UNSPECIFIED)
+    assert asked_at[-1] - asked_at[-2] > 10 * (asked_at[1] - asked_at[0])

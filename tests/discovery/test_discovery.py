@@ -50,7 +50,7 @@ from tests.discovery.test_dns import ask as ask_dns
 from tests.discovery.test_dns import query
 from tests.support.callers import Caller
 from tests.support.nodes import config, servicers, settle, until, wait_until
-from tests.support.ports import closed_port
+from tests.support.ports import closed_port, stop_listening
 from tests.support.processes import DEADLINE, NodeProcess
 from tests.support.timing import CALL_TIMEOUT, shorten
 from tests.web.test_http import ask as ask_http
@@ -607,7 +607,7 @@ async def answering(answer: Callable[[], bytes]) -> AsyncIterator[int]:
     try:
         yield server.sockets[0].getsockname()[1]
     finally:
-        server.close()
+        await stop_listening(server)
         await asyncio.gather(*(writer.wait_closed() for writer in closing), return_exceptions=True)
 
 
@@ -639,6 +639,7 @@ async def test_http_is_healthy_with_a_status_from_200_to_299(answer: bytes, prob
         assert await outcome("tcp://", port) == ""
 
 
+@pytest.mark.real
 async def test_a_host_name_in_a_check_is_sent_but_not_resolved() -> None:
     names: list[str | None] = []
     # No certificate is needed, because the client sends the SNI name before the handshake fails
@@ -1115,6 +1116,7 @@ def health_server() -> tuple[grpc.Server, int]:
     return server, port
 
 
+@pytest.mark.real
 def test_a_grpc_channel_follows_the_instances_of_a_service() -> None:
     servers = [health_server() for _ in range(2)]
     with BlockingNode(config("a")) as node, Client(node.client_address, timeout=CALL_TIMEOUT) as client:

@@ -4,6 +4,7 @@ import asyncio
 import logging
 from contextlib import suppress
 from dataclasses import replace
+from itertools import chain, repeat
 from unittest.mock import patch
 
 import grpc.aio
@@ -11,6 +12,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, DeadlineError, Node, SessionLostError, UnavailableError
 from gossip_grpc.client import Copy, Session
+from gossip_grpc.core.copies.retirement import Retirements
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.node import leaving
 from gossip_grpc.core.sites import bridge_finder
@@ -240,6 +242,7 @@ async def test_of_two_nodes_that_leave_together_one_leaves_and_the_other_accepts
         (done,), (waiting,) = await asyncio.wait(calls, return_when=asyncio.FIRST_COMPLETED)
         assert done.result() == 1
         last = nodes[calls.index(waiting)]
+        await until(lambda: not last.engine.writes.is_retiring)  # it may have begun another final round
         await last.kv.put("sale", "2")
         assert any("`leave --wait` has waited" in problem for problem in (await last.status()).problems)
         waiting.cancel()
@@ -330,3 +333,21 @@ async def test_a_repeated_delete_of_many_keys_demands_no_write_that_its_node_lac
         assert [[dot.sequence for dot in dots] for dots in (session.complete, session.dots)] == [[1], [3]]
         client.adopt(Session.from_message(session))
         assert await client.kv.get("after", default=None) is None
+
+
+async def test_only_a_handover_asks_a_member_to_give_up_its_own_final_round():
+    async with cluster(2) as (a, _):
+        await a.kv.put("sale", "1")
+        with patch.object(Retirements, "may_confirm", autospec=True, side_effect=Retirements.may_confirm) as asked:
+            await a.wait_for_copies(timeout=CALL_TIMEOUT)
+            assert not any(call.kwargs["is_handover"] for call in asked.call_args_list)
+            await a.leave(wait=True, timeout=CALL_TIMEOUT)
+            assert any(call.kwargs["is_handover"] for call in asked.call_args_list)
+
+
+async def test_a_member_that_cannot_confirm_yet_declines_without_a_failure_and_is_asked_again():
+    async with cluster(2) as (a, b):
+        await a.kv.put("sale", "1")
+        with patch.object(Retirements, "may_confirm", side_effect=chain([False], repeat(True))):
+            assert await a.wait_for_copies(timeout=CALL_TIMEOUT) == [Copy("n1", "", "memory")]
+        assert b.driver.background.failures["running queries"].count == 0

@@ -432,6 +432,17 @@ async def test_writes_are_rejected_before_they_exceed_the_reserve(
         write()
 
 
+async def test_the_reserve_is_renewed_without_delay_when_half_of_it_is_used(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "SEQUENCE_RESERVE", 100)
+    monkeypatch.setattr(writer, "COMMIT_DELAY", 3600.0)
+    async with followed(tmp_path / "d") as one:
+        before = one.storage.reserve_of(one.store.origin)
+        for _ in range(60):
+            one.store.write(Kind.REGISTER, "x", "1", 0)
+            one.submit()
+        await until(lambda: one.storage.reserve_of(one.store.origin) > before)
+
+
 async def test_a_new_generation_is_persisted(tmp_path: Path) -> None:
     async with followed(tmp_path / "d") as one:
         one.store.write(Kind.REGISTER, "x", "1", 0)
