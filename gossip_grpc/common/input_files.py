@@ -73,6 +73,7 @@ def read_lines(file: IO[bytes], max_bytes: int | None = None) -> Iterator[str]:
     Raises:
         ConfigError: the next line is too long or is not text. The message starts with its number.
     """
+    limit_text = f"{max_bytes >> 20} MiB" if max_bytes else _MAX_SIZE_TEXT
     max_bytes = max_bytes or MAX_FILE_BYTES
     line = file.read(1)
     encoding = _detect_encoding(line)
@@ -84,7 +85,7 @@ def read_lines(file: IO[bytes], max_bytes: int | None = None) -> Iterator[str]:
             line += more
             line += file.read(-len(line) % len(end))  # in UTF-16, a newline byte may be half of another character
         if len(line) > max_bytes:
-            raise ConfigError(f"line {number}: it is longer than the maximum of {max_bytes >> 20} MiB")
+            raise ConfigError(f"line {number}: it is longer than the maximum of {limit_text}")
         if not line:
             return
         try:

@@ -100,6 +100,7 @@ def test_a_line_that_is_too_long_is_rejected_before_the_rest_of_it_is_read(
 
 READERS = {"open", "fdopen", "read_text", "read_bytes", "File", "FileSystemLoader"}
 ELSEWHERE = {
+    "cli/token.py": "opens the access file only to lock it",
     "cli/__init__.py": "standard streams",
     "cli/base.py": "/dev/null",
     "cli/debug.py": "the archive that it writes",
