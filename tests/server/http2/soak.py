@@ -13,7 +13,8 @@ from pathlib import Path
 import grpc
 import psutil
 
-from gossip_grpc.gen.gossip.v1 import pipeline_pb2
+from gossip_grpc.core.broadcast import MAX_RECENT_RECORDS
+from gossip_grpc.gen.gossip.v1 import kv_pb2, pipeline_pb2
 from gossip_grpc.security import ClusterKeyFile, tls
 from gossip_grpc.security.cluster_key import new_key
 from tests.server.http2.frames import GET, KV, connect, put
@@ -31,7 +32,8 @@ async def make_calls(channel, rng):
     def call(method, request, timeout=DEADLINE, **options):
         return channel.unary_unary(KV + method)(request, timeout=timeout, **options)
 
-    await call("Put", put(bytes(rng.choice([100, 100_000]))), compression=rng.choice(list(grpc.Compression)))
+    # Only the last of two values is stored. The watch log keeps a minute of them, and would vary with the rate.
+    await call("Put", put(bytes(100_000)) + put(), compression=rng.choice(list(grpc.Compression)))
     await (watch := channel.unary_stream(KV + "Watch")(b"")).read()
     await asyncio.gather(
         *(call("Put", put(bytes(100), f"key/{rng.randrange(50)}")) for _ in range(6)),
@@ -45,6 +47,19 @@ async def make_calls(channel, rng):
         with contextlib.suppress(grpc.RpcError):
             await failing
     return watch
+
+
+async def fill_logs(channel):
+    """Fill the node's bounded logs of recent writes, which would take most of a paced run."""
+    await channel.unary_unary(KV + "Put")(put(bytes(100_000), "large"))
+    await (watch := channel.unary_stream(KV + "Watch")(b"")).read()
+    watch.cancel()
+    entries = [{"key": f"key/{number % 50}", "value": {"data": bytes(100)}} for number in range(500)]
+    for _ in range(2 * MAX_RECENT_RECORDS // len(entries)):
+        await channel.unary_unary(KV + "PutMany")(
+            kv_pb2.KeyValueServicePutManyRequest(entries=entries).SerializeToString()
+        )
+        await asyncio.sleep(3)  # a burst would leave free memory behind, in which a leak could hide
 
 
 async def run(seconds, pause, directory):
@@ -61,6 +76,7 @@ async def run(seconds, pause, directory):
     )
     try:
         async with tls.connect_async(*target) as lasting:
+            await fill_logs(lasting)
             while (elapsed := time.monotonic() - start) < seconds:
                 (await make_calls(lasting, rng)).cancel()
                 async with tls.connect_async(*target) as brief, connect(node.client_address, handshake=False) as raw:
