@@ -21,7 +21,17 @@ SECONDS = "about seconds"
 
 STABLE = {"node_id", "request_id", "node_ids"}
 
-STATUS_FIELDS = {"node_id", "cluster", "ready", "members", "members_alive", "problems", "only_at_node", "only_at_site"}
+STATUS_FIELDS = {
+    "node_id",
+    "cluster",
+    "ready",
+    "members",
+    "members_alive",
+    "client_engine",
+    "problems",
+    "only_at_node",
+    "only_at_site",
+}
 """The other fields of a status are measurements, of which only the names are compared."""
 
 OVERLOAD_PROBLEMS = "This node is slow", "This node is saturated"

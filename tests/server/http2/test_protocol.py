@@ -9,7 +9,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.server.transport import listeners
-from gossip_grpc.server.transport.http2 import lifetime
+from gossip_grpc.server.transport.http2 import connection, lifetime
 from tests.server.http2.frames import (
     ACK,
     DATA,
@@ -31,6 +31,7 @@ from tests.server.http2.frames import (
 from tests.support.nodes import config, until
 
 GZIP, PUT = {"grpc-encoding": "gzip"}, message(put())
+UNKNOWN_FRAME = frame(99, payload=bytes(15_000))
 
 REQUESTS = {
     "gzip": (GZIP, message(gzip.compress(put()), 1), "OK"),
@@ -131,6 +132,28 @@ async def test_a_response_waits_for_its_own_window_only(engine, node):
         client.send(window_update(1, 600_000))
         assert await client.read_outcome(1) == "OK"
         assert bytes(500_000) in client.bodies[1]
+
+
+async def test_a_connection_with_much_input_lets_the_calls_of_others_pass(nghttp2, node, monkeypatch):
+    monkeypatch.setattr(connection, "READ_SLICE", 0)
+    async with connect(node.client_address) as noisy, connect(node.client_address) as quiet:
+        noisy.send(UNKNOWN_FRAME * 2 + call(1, "Put", put(b"noisy")))
+        await asyncio.sleep(0)
+        quiet.send(call(1, "Put", put(b"quiet")))
+        assert [await each.read_outcome(1) for each in (noisy, quiet)] == ["OK", "OK"]
+    assert (await node.kv.get("k")).value == b"noisy"
+
+
+async def test_a_connection_whose_socket_is_full_is_read_only_up_to_a_limit(nghttp2, node):
+    async with connect(node.client_address) as client:
+        [accepted] = node._servers._open[0].group.connections  # noqa: SLF001  the kernel would buffer megabytes
+        accepted.pause_writing()
+        client.send(call(1, "Put", put(b"early")) + UNKNOWN_FRAME * 60 + call(3, "Put", put(b"late")))
+        await until(lambda: node.engine.store.live_count)
+        await asyncio.sleep(0.3)  # long enough to read everything
+        assert (await node.kv.get("k")).value == b"early"
+        accepted.resume_writing()
+        assert await client.read_outcome(3) == "OK"
 
 
 async def test_a_client_that_pings_too_often_is_disconnected(client):
