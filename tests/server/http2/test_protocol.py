@@ -10,6 +10,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.server.transport import listeners
 from gossip_grpc.server.transport.http2 import connection, lifetime
+from gossip_grpc.server.transport.http2.limits import read_limits
 from tests.server.http2.frames import (
     ACK,
     DATA,
@@ -136,11 +137,12 @@ async def test_a_response_waits_for_its_own_window_only(engine, node):
 
 async def test_a_connection_with_much_input_lets_the_calls_of_others_pass(nghttp2, node, monkeypatch):
     monkeypatch.setattr(connection, "READ_SLICE", 0)
+    monkeypatch.setattr(connection, "READ_PAUSE", 0.05)
     async with connect(node.client_address) as noisy, connect(node.client_address) as quiet:
-        noisy.send(UNKNOWN_FRAME * 2 + call(1, "Put", put(b"noisy")))
-        await asyncio.sleep(0)
+        noisy.send(call(3, "Get", GET) + UNKNOWN_FRAME * 3 + call(5, "Put", put(b"noisy")))
+        await noisy.read_outcome(3)
         quiet.send(call(1, "Put", put(b"quiet")))
-        assert [await each.read_outcome(1) for each in (noisy, quiet)] == ["OK", "OK"]
+        assert [await quiet.read_outcome(1), await noisy.read_outcome(5)] == ["OK", "OK"]
     assert (await node.kv.get("k")).value == b"noisy"
 
 
@@ -199,6 +201,15 @@ async def test_a_connection_stays_while_its_client_responds_to_pings_even_if_the
             client.send(frame(PING, ACK, 0, client.find(PING)[-1].payload))
             time.sleep(stall)  # noqa: ASYNC251  stalls the node
         await client.read_until()
+
+
+def test_after_a_stall_the_node_reads_once_more_before_it_blames_a_client():
+    """Uvloop runs its timers before it reads its sockets."""
+    timeouts = lifetime.Lifetime(read_limits(listeners.client_options(config())), 0.0)
+    timeouts.on_established()
+    assert timeouts.take_action(timeouts.due) is lifetime.Action.PING
+    assert timeouts.take_action(timeouts.due + 5) is None
+    assert timeouts.take_action(timeouts.due + 5) is lifetime.Action.CLOSE
 
 
 async def test_an_old_connection_serves_the_calls_that_cross_its_goaway(engine):
