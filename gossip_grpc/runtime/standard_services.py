@@ -14,18 +14,20 @@ from google.protobuf.runtime_version import VersionError
 
 __all__ = ["health_pb2", "health_pb2_grpc", "reflection", "reflection_pb2"]
 
-_SKIP_CHECK = "TEMPORARILY_DISABLE_PROTOBUF_VERSION_CHECK"
+_SKIP_VARIABLES = ("TEMPORARILY_DISABLE_PROTOBUF_VERSION_CHECK", "TEMORARILY_DISABLE_PROTOBUF_VERSION_CHECK")
+"""Protobuf's own switch for that check. Version 5.27 misspells it."""
 
 
 def _import_schema(name: str) -> None:
     try:
         import_module(name)
     except VersionError:
-        os.environ[_SKIP_CHECK] = "true"
+        os.environ.update(dict.fromkeys(_SKIP_VARIABLES, "true"))
         try:
             import_module(name)
         finally:
-            del os.environ[_SKIP_CHECK]
+            for variable in _SKIP_VARIABLES:
+                del os.environ[variable]
 
 
 _import_schema("grpc_health.v1.health_pb2")
