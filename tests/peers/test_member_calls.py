@@ -8,12 +8,12 @@ import pytest
 from google.rpc import error_details_pb2, status_pb2
 
 from gossip_grpc import AsyncClient, ConditionFailedError, GossipError
+from gossip_grpc.core import conditional_call
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc, peer_pb2
 from gossip_grpc.peers import member_calls
 from gossip_grpc.peers.channels import Channels
 from gossip_grpc.peers.member_calls import NotSentError, RejectedError
-from gossip_grpc.server.conditions import forwarding
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.server.transport import relayed_calls
 from tests.sites.offices import open_offices
@@ -84,7 +84,9 @@ async def test_a_relayed_call_without_a_response_has_an_unknown_outcome(monkeypa
 
 async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypatch):
     monkeypatch.setattr(relayed_calls, "MAX_RUNNING_CALLS", 0)
-    monkeypatch.setattr(forwarding, "MIN_ATTEMPT_SECONDS", DEADLINE - 2)  # the last attempt is far from the deadline
+    monkeypatch.setattr(
+        conditional_call, "MIN_ATTEMPT_SECONDS", DEADLINE - 2
+    )  # the last attempt is far from the deadline
     request = kv_pb2.KeyValueServiceApplyRequest(puts=[{"key": "k", "value": common_pb2.Value(text="v")}])
     async with cluster(2) as (deciding, caller), grpc.aio.insecure_channel(caller.client_address) as channel:
         await forbid_dialing(monkeypatch, deciding, caller)

@@ -135,8 +135,14 @@ def find_conflict(store: Store, change: Change, now: float) -> Conflict | None:
 
 def list_hidden_records(store: Store, change: Change, now: float) -> list[Record]:
     """Return the values that the change reads, and that have expired only by the wall clock (crdt/leases.py)."""
+
+    def is_hidden(record: Record) -> bool:
+        if lease_of(record).node_bound:
+            return store.leases.has_expired(record, now)
+        return store.registers.read(record.slot, now) is None  # it stays hidden for a while after a clock is set back
+
     records = find_last_writes(store, change.read_keys)
-    return [one for one in records if (store.timer_end(one) or now) > now and store.leases.has_expired(one, now)]
+    return [record for record in records if (store.timer_end(record) or now) > now and is_hidden(record)]
 
 
 def write_change(store: Store, writes: Writes, change: Change, now: float) -> list[Record]:

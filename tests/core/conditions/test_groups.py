@@ -150,6 +150,18 @@ def test_a_fast_clock_frees_no_key_before_its_ttl_even_after_an_update():
     assert finish(world, 6.1) == [ACKNOWLEDGED] * 3
 
 
+def test_a_key_that_a_fast_clock_has_hidden_is_not_free_when_that_clock_is_corrected():
+    clock = "at 2100ms skew n1 +900ms; at 5200ms skew n1 -900ms"
+    world = play(f"{STRICT}; at 2s create n1 brief; {clock}; at 5300ms create n1 brief", 5.9)
+    assert world.conditions.outcomes[1] == "pending"
+    assert finish(world, 6.1) == [ACKNOWLEDGED] * 2
+
+
+def test_a_key_whose_node_has_left_is_free_before_its_ttl():
+    world = play(f"{STRICT}; at 1s n3 put name 1 ttl=1m node-bound; at 2s leave n3; at 3s create n1 name", 3.1)
+    assert world.conditions.outcomes == [ACKNOWLEDGED]
+
+
 def test_a_timer_that_has_stood_still_delays_a_call_only_by_the_tolerated_skew():
     world = play(
         "cluster 1 strict=on; at 4s create n1 expiring; at 5s skew n1 +1799s; at 5100ms create n1 expiring",
