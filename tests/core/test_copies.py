@@ -100,10 +100,10 @@ def test_a_wait_ends_when_its_node_stops():
 
 def test_all_writes_include_each_one_above_a_gap():
     engine, crashed = simulate("cluster 2", 1).hosts["n1"].engine, Origin("crashed", 1)
-    engine.store.merge([register(f"key/{sequence}", "", crashed, sequence) for sequence in (1, 3, 4)], 1.0)
+    engine.store.merge([register(f"key/{sequence}", "", crashed, sequence) for sequence in (1, 3, 4, 6)], 1.0)
     writes = list_all_writes(engine, 1.0)
     assert Dot(crashed, 1) in writes.complete
-    assert sorted(writes.dots) == [Dot(crashed, 3), Dot(crashed, 4)]
+    assert sorted(writes.dots) == [Dot(crashed, 3), Dot(crashed, 4), Dot(crashed, 6)]
 
 
 def test_a_repeated_wait_for_a_lost_write_fails_until_the_client_writes_again():
