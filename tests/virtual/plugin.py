@@ -27,6 +27,10 @@ for part in (runtime, sockets, rpc, randomness):
     part.install()
 
 
+def pytest_configure():
+    randomness.replace_hashes()  # imports the package, so it has to wait until coverage has started
+
+
 def pytest_addoption(parser):
     parser.addoption("--timings", type=parse_seeds, metavar="A..B", help="run each test with these seeds (default: 0)")
 

@@ -33,6 +33,9 @@ def install():
     os.urandom = _entropy.randbytes
     for name in ("random", "getrandbits", "randbytes"):
         setattr(random.SystemRandom, name, getattr(_entropy, name))
+
+
+def replace_hashes():
     for kind in _list_classes():
         if kind.__hash__ is object.__hash__:
             kind.__hash__ = hash_by_first_use if kind.__dictoffset__ else lambda _: 0
