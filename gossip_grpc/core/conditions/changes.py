@@ -151,23 +151,25 @@ def write_change(store: Store, writes: Writes, change: Change, now: float) -> li
     Raises:
         LocalError: the write is rejected, and nothing was changed.
     """
-    puts = [_keep_expiry(store, put, now) if put.key in change.keeps_expiry else put for put in change.puts]
-    ttls = {key: max(at - store.unix_milliseconds(now), 1) for key, at in change.expiry_times}
-    puts = [put._replace(ttl=min(ttls[put.key], MAX_TTL)) if put.key in ttls else put for put in puts]
-    return writes.apply_batch(puts, change.deletes, now)
+    return writes.apply_batch(_resolve_ttls(store, change, now), change.deletes, now)
 
 
 def draft_change(
     store: Store, writes: Writes, change: Change, earlier: Iterable[Record], now: float
 ) -> dict[str, Value | Lease | None]:
     """Like `write_change`, but only return the content for each key. `earlier` has the other records of its group."""
-    puts = [_keep_expiry(store, put, now) if put.key in change.keeps_expiry else put for put in change.puts]
-    contents = writes.draft_batch(puts, change.deletes, earlier, now)
-    for record in find_last_writes(store, change.keeps_expiry):
+    contents = writes.draft_batch(_resolve_ttls(store, change, now), change.deletes, earlier, now)
+    for record in find_last_writes(store, change.keeps_expiry.difference(dict(change.expiry_times))):
         if isinstance(lease := contents[record.slot], Lease):  # a fast wall clock must not shorten the timer
             left = ceil(1000 * ((store.timer_end(record) or now) - now))
             contents[record.slot] = lease._replace(lifetime=max(lease.lifetime, left))
     return contents
+
+
+def _resolve_ttls(store: Store, change: Change, now: float) -> list[PutEntry]:
+    puts = [_keep_expiry(store, put, now) if put.key in change.keeps_expiry else put for put in change.puts]
+    ttls = {key: max(at - store.unix_milliseconds(now), 1) for key, at in change.expiry_times}
+    return [put._replace(ttl=min(ttls[put.key], MAX_TTL)) if put.key in ttls else put for put in puts]
 
 
 def _keep_expiry(store: Store, put: PutEntry, now: float) -> PutEntry:

@@ -10,7 +10,7 @@ from gossip_grpc.core.conditions.changes import Change, Decision, Outcome, find_
 from gossip_grpc.core.conditions.fitness import Fitness
 from gossip_grpc.core.conditions.groups import GroupBuilder
 from gossip_grpc.core.conditions.handover import Handover
-from gossip_grpc.core.conditions.promises import Promises
+from gossip_grpc.core.conditions.promises import Promises, has_changed_site
 from gossip_grpc.core.conditions.proposer import Proposer
 from gossip_grpc.core.conditions.reservation import Reservation
 from gossip_grpc.core.conditions.site_voters import VoterRules
@@ -72,6 +72,8 @@ class Decider:
         self.deadline = inf
         self.is_strict = has_strict_conditions(lifecycle.member)
         self.is_disk_failing: Callable[[], bool] = lambda: False
+        if has_changed_site(store, lifecycle.member):
+            store.promise = Promise(standing=store.promise.standing)
         self.order = order = DecidingOrder(store, membership)
         self.handover = Handover(store, membership, order, scheduler, outbox)
         self.fitness = Fitness(
@@ -154,7 +156,8 @@ class Decider:
         if lifecycle.stage is not Stage.READY:
             return
         for name, voters in self._offered_voters.items():
-            if name in store.members() and not self._membership.is_remote(name):
+            names = [name, *dict(voters.current)]  # the peer may just have moved to another site
+            if name in store.members() and not any(map(self._membership.is_remote, names)):
                 self._promises.learn_voters(voters)
         self._offered_voters.clear()
         self._knows_setting |= store.promise.voters.clock > 0 or lifecycle.has_seen_strict_member

@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Vote, VoteRequest
-from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.model.records import Member, Origin
+from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.catch_up import CatchUp
 from gossip_grpc.core.sync.scheduler import Scheduler
@@ -18,6 +20,14 @@ def grant_range(promise: Promise, sender: Origin, request: VoteRequest) -> Promi
     if request.floor > promise.ceiling:
         return promise._replace(holder=sender, floor=request.floor, ceiling=request.ceiling)
     return promise
+
+
+def has_changed_site(store: Store, member: Member) -> bool:
+    """Whether a node starts at another site than its disk was written at, so that its promise concerns other voters."""
+    earlier = store.members().get(store.origin.node_id)
+    zones = {member.zone, member.zone if earlier is None else member_of(earlier).zone}
+    members = [member, *map(member_of, store.members().values())] if len(zones) > 1 else []
+    return any(has_wan_profile(one) and one.zone in zones for one in members)
 
 
 class Promises:

@@ -88,7 +88,7 @@ class Proposer:
             self._end_turn(now)
         elif self.proposal is None and (self._groups.waiting or self._blocked_since < inf or self._is_barrier_due()):
             has_grants = self._try_propose(now)
-            self._blocked_since = min(self._blocked_since, now) if self.proposal or not has_grants else inf
+            self._blocked_since = inf if has_grants and self._is_established else min(self._blocked_since, now)
             reserves = not has_grants or (self._is_established and self._rules.is_change_due())
         self._reservation.ask_voters(self.proposal, now, reserves=reserves)
         self.is_active = reserves

@@ -83,11 +83,13 @@ class VoterRules:
         strict = set(filter(self.is_strict, candidates))
         asked = sorted((named - excused) | strict)
         listed = [name for name in asked if name in members]
-        lenient = sum(name not in strict and not self.has_left(name) for name in candidates)
+        lenient = [name for name in candidates if name not in strict and not self.has_left(name)]
         if self._is_strict:  # the guarantee begins when the last candidate has the setting
             is_enforced = bool(named) or not lenient
         else:
-            is_enforced = len(named - excused) > lenient or (bool(strict) and not lenient)
+            is_enforced = len(named - excused) > sum(map(self._quorum.may_vote, lenient)) or (
+                bool(strict) and not lenient
+            )
             is_enforced |= self._view.is_enforced and bool(self.find_reaped_founders())
         return VoterView(
             candidates,
@@ -201,9 +203,10 @@ class VoterRules:
         return sorted({*view.asked, *view.founders} - view.running.keys())
 
     def list_lenient_members(self) -> list[str]:
-        """Return the site's members that would decide without a majority, if others have the setting."""
+        """Return the site's members that lack the setting, if others have it, except non-voters that obey it."""
         site = {name: member_of(self._members[name]) for name in self._list_site() if not self.has_left(name)}
-        lenient = [name for name, member in site.items() if not (has_strict_conditions(member) or holds_groups(member))]
+        obeying = {name for name, member in site.items() if is_non_voter(member) and holds_groups(member)}
+        lenient = [name for name in site if not self.is_strict(name) and name not in obeying]
         return lenient if len(lenient) < len(site) else []
 
     def list_old_members(self) -> list[str]:

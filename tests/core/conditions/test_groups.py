@@ -204,3 +204,10 @@ def test_a_strict_write_counts_as_the_deciding_members_own():
     world.run_until(15.0)
     assert world.hosts["n1"].engine.confirmations.count_only_at_node(world.now).writes == 0
     assert world.hosts["n1"].store.discarded_writes == 1
+
+
+def test_a_strict_put_gets_its_exact_expiry_time():
+    world = start_site()
+    end = world.hosts["n1"].store.unix_milliseconds(60.0)
+    (record,) = choose(world, Change([], [PutEntry("key", "1", 600_000)], [], expiry_times=(("key", end),))).records
+    assert record.lease.expires_at == end

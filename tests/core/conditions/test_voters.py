@@ -296,3 +296,28 @@ def test_a_non_voter_that_never_learned_the_voters_still_obeys_them_after_reapin
     exile = "at 1s join n4 non-voter lenient; at 3s cut n4 | n1 n2 n3; at 50s update n4 list"
     world = play(f"{STRICT} reap=10s; {exile}", 51.0)
     assert (list(world.hosts["n4"].store.members()), world.conditions.outcomes) == (["n4"], [Reason.NO_MAJORITY])
+
+
+def test_workers_without_the_setting_do_not_outnumber_the_voters_that_they_have_reaped():
+    joins = "; ".join(f"at 1s join n{number} non-voter lenient" for number in (4, 5, 6))
+    world = play(f"{STRICT} reap=10s; {joins}; at 4s cut n1 n2 n3 | n4 n5 n6; at 50s update n4 list", 56.0)
+    assert ("n1" in world.hosts["n4"].store.members(), world.conditions.outcomes) == (False, [Reason.NO_MAJORITY])
+
+
+def test_a_voter_without_the_setting_obeys_the_others_and_is_reported():
+    world = play(f"{STRICT}; at 1s join n4 lenient", 4.0)
+    assert world.hosts["n4"].engine.conditions.is_enforced
+    assert describe_problems(world, "n1").endswith("older: n4.")
+
+
+def test_a_node_that_moves_to_another_site_takes_no_voters_there_or_back():
+    sites = "cluster 5 strict=on profile=wan; site a n1 n2; site b n3 n4 n5; path a b latency=20ms"
+    world = play(f"{sites}; at 5s crash n4; at 6s restart n4; at 15s crash n5 disk", 16.0)
+    first, other, moved = (world.hosts[name] for name in ("n1", "n3", "n5"))
+    assert moved.store.promise.voters > first.store.promise.voters
+    other.engine.conditions.offer_voters("n5", SiteVoters(2**60, (first.store.origin, moved.store.origin)))
+    moved.zone = "a"
+    act(world, "restart n5")
+    world.run_until(35.0)
+    assert (list_voters(world), list_voters(world, "n3")) == (["n1", "n2", "n5"], ["n3", "n4"])
+    assert LOST_MAJORITY_EVENT not in list_warnings(world)
