@@ -31,9 +31,9 @@ def _list_blind_periods(source: HistorySource) -> list[_Period]:
     return before + [(gap.started_at, gap.ended_at) for gap in source.gaps]
 
 
-def has_missed(source: HistorySource, moment: float) -> bool:
+def has_missed(source: HistorySource | None, moment: float) -> bool:
     """Whether a journal may lack the versions that a write of this time has ended. A batch takes up to a second."""
-    return not source.is_off and any(start - 1 <= moment <= end for start, end in _list_blind_periods(source))
+    return source is None or any(start - 1 <= moment <= end for start, end in _list_blind_periods(source))
 
 
 def find_uncovered(sources: Sequence[HistorySource], since: float) -> _Period | None:

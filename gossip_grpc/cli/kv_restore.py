@@ -178,7 +178,11 @@ def _find_previous_value(client: Client, key: str, *, allow_unsynced: bool) -> V
     if not found:
         advice = ". For several keys, pass --prefix and --since" * key.endswith(("/", "*"))
         fail(f"the history has no earlier value of {key!r}{advice}", code=EXIT_NOT_FOUND)
-    if not allow_unsynced and (unseen := describe_unseen_writers(client, found.sources)):
+    sources = found.sources
+    if not allow_unsynced and any(source.problem and not source.is_off for source in sources):
+        # Only a listing of changes tells a crashed member from one that may be running.
+        sources = client.kv.changes(key, values=False, all_nodes=True, limit=1).sources
+    if not allow_unsynced and (unseen := describe_unseen_writers(client, sources)):
         fail(unseen, _UNSYNCED_ADVICE, code=EXIT_INCOMPLETE)
     version = found[0]
     if version.replaced_by not in listed and find_uncovered(found.sources, version.ended_at or 0):

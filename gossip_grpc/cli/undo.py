@@ -87,7 +87,7 @@ def read_node_time(changes: History) -> float:
 def _may_lack_deleted_value(versions: Sequence[Version], sources: Mapping[str, HistorySource]) -> bool:
     """Whether a delete is missing from its own node's journal, while no other node was there to record its value."""
     delete, source = versions[0], sources.get(versions[0].node_id)
-    if not (delete.is_delete and delete.written_at and source and has_missed(source, delete.written_at)):
+    if not (delete.is_delete and delete.written_at and has_missed(source, delete.written_at)):
         return False
     return len(versions) == 1 or (versions[1].ended_at or inf) > delete.written_at + MAX_ARRIVAL_DELAY
 

@@ -1,5 +1,6 @@
 """An undo at its edges: pasted times, absent nodes, and tokens for a part of the prefix."""
 
+import asyncio
 import re
 import socket
 import time
@@ -81,9 +82,25 @@ async def test_nothing_is_written_while_an_unreachable_member_may_be_running(has
             node.driver.step(lambda now: node.engine.on_push(origin, address, [record], None, now))
             if not has_crashed:
                 assert await restore(node, "1h", "--timeout=1m") == (6, {"u/1": "unsynced"})
+                assert (await command(node, "restore", "u/1", "--timeout=1m")).exit_code == 6
                 assert await read_all(node) == {}
             options = ["--allow-unsynced"] * (not has_crashed)
             assert await restore(node, "1h", "--timeout=1m", *options) == (6, {"u/1": "restored"})
+            assert (await command(node, "restore", "u/1", "--timeout=1m", *options)).exit_code == 0
+
+
+async def test_a_delete_at_a_node_without_a_history_is_lost_if_the_others_were_away(tmp_path):
+    async with Node(config("a")) as a:
+        settings = config("b", a, history_prefixes="*", data_dir=str(tmp_path))
+        async with Node(settings) as b:
+            await agree(a, b)
+        await a.kv.put("u/1", "x")
+        await asyncio.sleep(0.01)  # a journal reports its start in milliseconds
+        since = time.time()
+        await a.kv.delete("u/1")
+        async with Node(settings) as b:
+            await agree(a, b)
+            assert await restore(b, str(since)) == (6, {"u/1": "lost"})
 
 
 @pytest.mark.parametrize("allowed", [["u/a/"], ["u/a/", "u/b/"]])
@@ -141,6 +158,13 @@ def source(name, *gaps):
 def test_a_node_that_was_away_neither_revives_an_old_delete_nor_fills_a_gap(versions, expected):
     steps = undo.plan_steps(History(tuple(versions), (source("a", 20), source("b"))), since=MOMENT, overwrite=True)
     assert [(step.outcome, step.is_doubtful) for step in steps] == expected
+
+
+@pytest.mark.parametrize("own", [(), (HistorySource("a", "keeps no history", True, None, ()),)], ids=["gone", "off"])
+@pytest.mark.parametrize(("arrival", "is_doubtful"), [(20, False), (70, True)])
+def test_a_late_delete_from_a_node_without_a_journal_may_hide_a_value(own, arrival, is_doubtful):
+    changes = History((version(20, None), version(-90, "x", "deleted", 20, arrival)), (*own, source("b")))
+    assert [step.is_doubtful for step in undo.plan_steps(changes, since=MOMENT)] == [is_doubtful]
 
 
 def test_journals_cover_each_others_gaps_unless_those_may_be_of_one_write():
