@@ -35,13 +35,23 @@ class Checkpoints:
             remove_log_marker(self._connection)
         with suppress(sqlite3.Error, OSError):
             self._connection.execute("PRAGMA wal_checkpoint(PASSIVE)")
-            self._connection.execute("INSERT OR REPLACE INTO meta VALUES ('includes_log', 1)")
+            write_log_marker(self._connection)
             size = self._log.stat().st_size  # a reader, such as a backup, keeps the log from starting over
             self._due_bytes = CHECKPOINT_BYTES + (size if size > CHECKPOINT_BYTES else 0)
 
 
 def has_log_marker(connection: sqlite3.Connection) -> bool:
-    return connection.execute("SELECT 1 FROM meta WHERE name = 'includes_log'").fetchone() is not None
+    meta = dict(connection.execute("SELECT name, value FROM meta"))
+    return "includes_log" in meta and meta["includes_log"] == meta.get("sequence_reserve")
+
+
+def write_log_marker(connection: sqlite3.Connection) -> None:
+    """Call this again when the sequence reserve changes.
+
+    After a crash and a rollback, an older release merges the marker into `state.db`. Its start also raises the reserve,
+    which invalidates the marker.
+    """
+    connection.execute("REPLACE INTO meta SELECT 'includes_log', value FROM meta WHERE name = 'sequence_reserve'")
 
 
 def remove_log_marker(connection: sqlite3.Connection) -> None:
