@@ -51,7 +51,7 @@ class Decider:
     Attributes:
         deadline: when `update` must be called again, unless an input comes first.
         is_strict: whether this node has the setting `strict_conditions`.
-        is_disk_failing: tells whether the disk fails or hangs. The driver sets it.
+        is_disk_failing: see `Engine.set_disk_check`.
     """
 
     def __init__(

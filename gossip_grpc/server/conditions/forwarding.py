@@ -69,7 +69,7 @@ class ConditionalWrites:
         self._node = node
         self._sleepers: dict[object, asyncio.Future[None]] = {}
         node.driver.on_decision_progress = lambda progress: self._wake(progress.subject)
-        node.engine.conditions.is_disk_failing = lambda: bool(node.disk.problem)
+        node.engine.set_disk_check(lambda: bool(node.disk.problem))
 
     async def apply(self, request: Request, context: Any) -> Response:
         """Serve a client's call.

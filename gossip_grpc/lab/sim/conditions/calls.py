@@ -56,7 +56,7 @@ class Process:
         self.host = host
         self.engine = engine
         self._sleepers: dict[object, Callable[[], None]] = {}
-        engine.conditions.is_disk_failing = lambda: host.is_disk_failing
+        engine.set_disk_check(lambda: host.is_disk_failing)
 
     @property
     def now(self) -> float:
