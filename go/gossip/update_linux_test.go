@@ -1,10 +1,12 @@
 package gossip_test
 
 import (
+	"context"
 	"errors"
 	"strconv"
 	"sync"
 	"testing"
+	"time"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 	"github.com/gossip-grpc/gossip-grpc/go/gossip"
@@ -55,5 +57,28 @@ func TestUpdateWritesNothingIfItsFunctionFails(t *testing.T) {
 	}
 	if _, err := client.KV.Get(bounded(t), &gossipv1.KeyValueServiceGetRequest{Key: "stock"}); gossip.Reason(err) != "KEY_NOT_FOUND" {
 		t.Fatal(err)
+	}
+}
+
+func TestUpdatesWhoseSlowFunctionsFailDoNotTimeOutBehindEachOther(t *testing.T) {
+	t.Parallel()
+	client := connect(t, startNode(t, "n0").Address)
+	put(t, client, "stock")
+	ctx, cancel := context.WithTimeout(bounded(t), 20*time.Second)
+	defer cancel()
+	soldOut, results := errors.New("sold out"), make(chan error, 50)
+	for range cap(results) {
+		go func() {
+			_, err := client.Update(ctx, "stock", func(*gossipv1.Entry) (*gossipv1.Value, error) {
+				time.Sleep(500 * time.Millisecond)
+				return nil, soldOut
+			})
+			results <- err
+		}()
+	}
+	for range cap(results) {
+		if err := <-results; !errors.Is(err, soldOut) {
+			t.Fatal(err)
+		}
 	}
 }

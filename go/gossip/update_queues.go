@@ -25,8 +25,13 @@ type updateQueue struct {
 	dissolve  context.CancelFunc
 }
 
-// awaitTurn blocks until the update may go ahead, or ctx ends. In both cases the caller must leave.
+// awaitTurn blocks until the update may go ahead, for at most half of the time that ctx has left. The caller must leave.
 func (u *updateQueues) awaitTurn(ctx context.Context, key string) (dissolve, leave func()) {
+	if deadline, ok := ctx.Deadline(); ok {
+		var cancel context.CancelFunc
+		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
+		defer cancel()
+	}
 	queue, hasTurn := u.joinQueue(key), false
 	select {
 	case queue.turn <- struct{}{}:

@@ -92,12 +92,12 @@ class UpdateQueues:
 
         Args:
             key: the key, which need not be valid.
-            deadline: the monotonic time at which the update stops waiting.
+            deadline: the monotonic time at which the update gives up. Half of its time is kept for its attempts.
             timeout: seconds for which the update waits while the node does not respond to the first one.
         """
         queues, key = self._queues.get(), str(key)
         queue = queues.setdefault(key, _Queue())
-        turn = Turn(queue, deadline, timeout or DEFAULT_TIMEOUT)
+        turn = Turn(queue, (time.monotonic() + deadline) / 2, timeout or DEFAULT_TIMEOUT)
         queue.turns.append(turn)
         try:
             yield turn

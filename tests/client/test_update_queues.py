@@ -55,3 +55,13 @@ async def test_updates_inside_each_other_do_not_deadlock(client):
 
     await asyncio.wait_for(asyncio.gather(update("a", "b"), update("b", "a")), DEADLINE)
     assert [entry.value async for entry in client.kv.list()] == ["2", "2"]
+
+
+async def test_updates_behind_slow_failures_keep_time_for_a_conflict(client):
+    async def decline(_):
+        await asyncio.sleep(0.5)
+        raise LookupError
+
+    declined = asyncio.gather(*(client.kv.update("n", decline, retry_for=6) for _ in range(20)), return_exceptions=True)
+    await asyncio.gather(declined, *(client.kv.update("n", lambda n: n + 1, default=0, retry_for=6) for _ in range(3)))
+    assert (await client.kv.get("n")).value == "3"

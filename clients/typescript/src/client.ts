@@ -11,7 +11,7 @@ import {
 } from "@bufbuild/protobuf";
 import { durationFromMs } from "@bufbuild/protobuf/wkt";
 import { status } from "@grpc/grpc-js";
-import { type CallOptions, call, createTimeoutError, findDeadline, stream } from "./calls.js";
+import { type CallOptions, call, findDeadline, stream } from "./calls.js";
 import { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
 import { type SubscribeOptions, type Subscription, Subscriptions } from "./events.js";
@@ -161,12 +161,7 @@ export class Client {
     const deadline = findDeadline(this.#connection, options);
     const turn = new Turn(this.#updates, key);
     try {
-      if (!(await turn.wait(options.signal, deadline))) {
-        if (!this.#connection.link) throw this.#connection.describeOutage();
-        throw createTimeoutError(
-          `the update of "${key}" has timed out behind others of this client; nothing was written`,
-        );
-      }
+      await turn.wait(options.signal, deadline);
       return await this.#update(key, (value) => turn.runFunction(() => change(value)), options, deadline);
     } finally {
       turn.leave();

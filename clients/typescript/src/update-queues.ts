@@ -23,11 +23,10 @@ export class Turn {
     queues.set(key, this.#queue.add(this));
   }
 
-  /** Returns whether the turn has come in time. */
-  async wait(signal: AbortSignal | undefined, deadline: number): Promise<boolean> {
-    await this.#changes.until(() => this.#isDue, signal, deadline - Date.now());
+  /** Waits for the turn, but keeps half of the time for the update itself. */
+  async wait(signal: AbortSignal | undefined, deadline: number): Promise<void> {
+    await this.#changes.until(() => this.#isDue, signal, (deadline - Date.now()) / 2);
     signal?.throwIfAborted();
-    return this.#isDue;
   }
 
   async runFunction<T>(run: () => T | Promise<T>): Promise<T> {

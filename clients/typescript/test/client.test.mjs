@@ -290,3 +290,9 @@ test("a client that is closed at once opens no socket", async (t) => {
   await once(connect(server.address().port, "127.0.0.1"), "close");
   assert.equal(connections, 1);
 });
+
+test("updates whose slow functions fail do not time out behind each other", async () => {
+  const decline = () => sleep(500).then(() => Promise.reject(new Error("sold out")));
+  const update = () => assert.rejects(client.update("declined", decline, { timeout: 8_000 }), /sold out/);
+  await Promise.all(Array.from({ length: 20 }, update));
+});

@@ -191,10 +191,7 @@ public final class GossipClient implements AutoCloseable {
   public Value updateEntry(String key, Function<Optional<Entry>, Value> change) {
     Deadline deadline = deadline();
     try (var turn = updates.joinQueue(key)) {
-      if (!turn.await(deadline)) {
-        String problem = "the update of " + key + " has timed out behind others of this client; nothing was written";
-        throw connection.isUp() ? new GossipException(Status.DEADLINE_EXCEEDED, problem) : connection.problem();
-      }
+      turn.await(deadline);
       return retryUpdate(key, entry -> turn.runFunction(change, entry), deadline);
     }
   }

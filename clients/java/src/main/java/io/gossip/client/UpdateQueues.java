@@ -56,10 +56,10 @@ final class UpdateQueues {
       this.queue = queue;
     }
 
-    /** Returns whether the turn has come in time. */
-    boolean await(Deadline deadline) {
+    /** Waits for the turn, but keeps half of the time for the update itself. */
+    void await(Deadline deadline) {
       try {
-        return due.await(deadline.timeRemaining(NANOSECONDS), NANOSECONDS);
+        due.await(deadline.timeRemaining(NANOSECONDS) / 2, NANOSECONDS);
       } catch (InterruptedException interrupted) {
         throw GossipException.afterInterrupt();
       }

@@ -33,6 +33,7 @@ import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Future;
 import java.util.concurrent.LinkedBlockingQueue;
+import java.util.concurrent.TimeUnit;
 import java.util.function.Function;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
@@ -121,6 +122,18 @@ class GossipClientTest {
     assertFalse(((CounterServiceAddRequest) first.request()).getRequestId().isEmpty());
     assertEquals(first.request(), second.request());
     assertEquals("7", second.headers().get(TRACE));
+  }
+
+  @Test
+  void anUpdateDoesNotTimeOutBehindASlowOne() throws Exception {
+    var slow = begin(client -> client.update("stock", unused -> "slow"));
+    calls.take();
+    var hurried = begin(client -> client.withTimeout(Duration.ofSeconds(10)).update("stock", unused -> "hurried"));
+    calls.poll(10, TimeUnit.SECONDS).reject("KEY_NOT_FOUND", Map.of());
+    calls.take().respond(KeyValueServiceApplyResponse.getDefaultInstance());
+
+    assertEquals("hurried", hurried.get());
+    assertFalse(slow.isDone());
   }
 
   @Test
