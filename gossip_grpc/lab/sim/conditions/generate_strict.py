@@ -287,6 +287,13 @@ class _SitesGenerator(_StrictGenerator):
         verb, _, *keys = super().pick_call(node).split()
         return " ".join([verb, node, *(key + "shop" * (int(node[1:]) > 3) for key in keys)])
 
+    def add(self, line: str, after: int = 0) -> None:
+        """A node that loses its whole site loses the other one too, or `deaths` would report its monitors' verdict."""
+        super().add(line, after)
+        if (words := line.split())[0] == "cut" and set(self.nodes) <= set(words):
+            alone = words[-1] if words[2] in self.nodes else words[1]
+            super().add(f"cut {alone} | {'n4 n5 n6' if 'n1' in self.nodes else 'n1 n2 n3'}", after)
+
     def generate_text(self) -> list[str]:
         rng, everyone = self.rng, self.nodes
         self.nodes, self.now = rng.choice([everyone[:3], everyone[3:]]), 15_000
