@@ -27,6 +27,7 @@ from gossip_grpc.cli.kubernetes import KubernetesRelease
 from gossip_grpc.cli.times import format_time
 from gossip_grpc.common import input_files
 from gossip_grpc.errors import ConfigError
+from gossip_grpc.platforms.files import sync_path
 from gossip_grpc.platforms.locks import try_lock
 
 if TYPE_CHECKING:
@@ -234,6 +235,7 @@ def revoke(wanted: tuple[str, ...], access_file: str, kubernetes: str | None, *,
         with _lock_file(access_file):
             revoked, rest = remove_from(access_file, input_files.read_text(access_file))
             input_files.shorten_text(access_file, rest)
+            sync_path(Path(access_file))
         place = f"{access_file}; copy that file to all nodes"
     else:
         release = KubernetesRelease(kubernetes)

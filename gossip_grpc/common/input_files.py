@@ -114,7 +114,6 @@ def shorten_text(path: str | Path, text: str) -> None:
         file.seek(0)
         file.write(data + padding)  # the file is valid before and after the truncation
         file.truncate(len(data))
-        os.fsync(file.fileno())
 
 
 def read_toml(path: str | Path) -> dict[str, Any]:
