@@ -331,7 +331,6 @@ async def fail_at_deciding_member(bench: Bench, error: Exception) -> Told:
 async def _(bench: Bench) -> Told:
     conditions = bench.node.engine.conditions
     bench.monkeypatch.setattr(conditions, "is_strict", True)
-    bench.monkeypatch.setattr(conditions.rules, "list_candidates", list)
     bench.monkeypatch.setattr(conditions.rules, "list_unreached", lambda: ["b", "c"])
     return await bench.fail(APPLY, CREATE)
 
