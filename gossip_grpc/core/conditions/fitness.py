@@ -191,7 +191,7 @@ class Fitness:
     def find_certain_expiry(self, change: Change, now: float) -> float:
         """Return the time from which the expired keys that a change reads have expired by any tolerated clock.
 
-        A timer never ends early. But it stands still while its node is down, so the tolerated skew limits the wait.
+        A timer never ends early. But it does not run while its node is down, so the tolerated skew limits the wait.
         """
         store, ends = self._store, [-inf]
         for record in list_hidden_records(store, change, now):

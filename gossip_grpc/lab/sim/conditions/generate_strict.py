@@ -128,7 +128,7 @@ class _StrictGenerator(ScheduleBuilder):
         self.now += 15_000
 
     def add_exile(self, node: str, duration: int) -> None:
-        """Calls on both sides, while a node is cut off."""
+        """Calls on both sides, while a node is partitioned."""
         self.add_calls(5, 0, duration, [other for other in self.nodes if other != node])
         self.add_calls(3, 0, duration, [node])
         self.add(f"update {node} {KEYS[0]}", duration)
@@ -146,7 +146,7 @@ class _StrictGenerator(ScheduleBuilder):
         return 45_000
 
     def add_new_disk(self) -> None:
-        """A voter gets an empty disk while it is cut off, takes a put, and restarts."""
+        """A voter gets an empty disk while it is partitioned, takes a put, and restarts."""
         victim = self.pick_victim()
         self.add(f"crash {victim}")
         self.cut_off(victim)
@@ -157,7 +157,7 @@ class _StrictGenerator(ScheduleBuilder):
         self.add_exile(victim, 9000)
 
     def add_restore(self) -> None:
-        """A voter returns from an older backup, perhaps while it is cut off."""
+        """A voter returns from an older backup, perhaps while it is partitioned."""
         victim = self.pick_victim()
         self.add(f"snapshot {victim}")
         self.add_calls(4, 0, 1000)
@@ -169,7 +169,7 @@ class _StrictGenerator(ScheduleBuilder):
         self.add_exile(victim, self.pick_absence())
 
     def add_worker(self) -> None:
-        """A non-voter, which may lack the setting, is cut off, or is the deciding member's only contact."""
+        """A non-voter, which may lack the setting, is partitioned, or is the deciding member's only contact."""
         first, *others = self.nodes
         worker = self.add_node(self.rng.choice(["non-voter", "non-voter lenient"]))
         self.now += self.rng.choice([100, 2000])
