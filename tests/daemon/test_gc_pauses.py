@@ -34,9 +34,10 @@ def test_objects_that_survive_a_long_collection_are_hidden_from_the_collector(
 ) -> None:
     monkeypatch.setattr(process, "SLOW_GC_SECONDS", 0.0)
     made = [[number] for number in range(1_000)]
+    gc.unfreeze()  # the frozen objects of earlier tests may be freed at any time
     count = gc.get_freeze_count()
     gc.collect(1)
-    assert gc.get_freeze_count() <= count, "only the oldest generation counts; frozen objects may still be freed"
+    assert gc.get_freeze_count() == count, "only the oldest generation counts"
     gc.collect()
     assert gc.get_freeze_count() >= count + len(made)
 
