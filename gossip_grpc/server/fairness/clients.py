@@ -374,6 +374,7 @@ class Call:
         self.client.streams -= self._is_stream
         self._lane.calls -= 1
         if not self._lane.calls:
+            self._lane.flow.is_closed = True
             del self.client.lanes[self._key]
             self.client.last_seen = time.monotonic()
 

@@ -75,13 +75,15 @@ class Flow:
 
     Attributes:
         seconds: the time that a client's steps have taken.
+        is_closed: whether a lane's last call has ended.
     """
 
-    __slots__ = ("backlog", "clock", "estimate", "parent", "seconds", "used", "waiting")
+    __slots__ = ("backlog", "clock", "estimate", "is_closed", "parent", "seconds", "used", "waiting")
 
     def __init__(self, parent: Flow | None) -> None:
         self.parent = parent or self
         self.seconds = 0.0
+        self.is_closed = False
         self.used = 0.0  # its time on the parent's clock, without credit for having been idle
         self.clock = 0.0  # virtual time: the `used` of the child that was served last
         self.backlog: list[tuple[float, int, Any]] = []  # a heap of children, or of a lane's futures
@@ -173,7 +175,9 @@ class FairQueue:
         return True
 
     def _select_slice(self, lane: Flow, *, is_stream: bool) -> None:
-        contended_at = self._other_called_at if lane is self._last_caller else self._called_at
+        last = self._last_caller  # a lane closes between two batches, and its client's next one is no competitor
+        is_same = lane is last or (last.is_closed and last.parent is lane.parent)
+        contended_at = self._other_called_at if is_same else self._called_at
         self._slice = LONE_SLICE if self._step_begun - contended_at > LONE_AFTER else SLICE
         if not is_stream:
             self._last_caller, self._called_at, self._other_called_at = lane, self._step_begun, contended_at

@@ -3,12 +3,15 @@
 import asyncio
 import itertools
 from collections import Counter
+from contextlib import ExitStack
 from types import SimpleNamespace
 
 import pytest
 
 from gossip_grpc.server.fairness import fair_queue
+from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.fairness.fair_queue import MAX_CHARGE, SLICE, FairQueue, Flow
+from tests.support.callers import Caller
 
 LOOP_METHODS = ("call_soon", "call_later", "create_future", "is_closed")
 
@@ -85,6 +88,25 @@ async def test_a_lone_client_gets_longer_slices_until_another_one_calls(bench):
     await bench.start(Flow(bench.add_client()), "other", 0)
     await bench.measure_shares(fair_queue.LONE_SLICE)
     assert await count_largest_slice() <= 3
+
+
+@pytest.mark.parametrize("overlaps", [False, True])
+async def test_a_client_keeps_its_longer_slices_across_lanes_that_do_not_overlap(bench, overlaps):
+    async def work(seconds):
+        bench.now += seconds
+        return table.queue.should_yield
+
+    table = ClientTable()
+    bench.now += 2 * fair_queue.LONE_AFTER
+    with ExitStack() as stack:
+        call = stack.enter_context(table.accept_call(Caller(), "Put"))
+        await call.run(work(0))
+        await call.run(work(2 * fair_queue.LONE_AFTER))
+        await call.run(work(0))
+        if not overlaps:
+            stack.close()
+        with table.accept_call(Caller(), "Add") as later:
+            assert await later.run(work(2 * SLICE)) == overlaps
 
 
 async def test_clients_get_equal_time_regardless_of_their_steps_calls_and_connections(bench):
