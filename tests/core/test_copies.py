@@ -6,6 +6,7 @@ import pytest
 
 from gossip_grpc.core.copies import unconfirmed
 from gossip_grpc.core.copies.waits import CopyWait, Durability, WantedCopies, list_all_writes
+from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.lab.sim.actions import Simulation
@@ -275,3 +276,13 @@ def test_a_member_that_keeps_declining_is_asked_less_and_less_often():
             asked_at.append(now)
             answer(wait, now, n2=Durability.UNSPECIFIED)
     assert asked_at[-1] - asked_at[-2] > 10 * (asked_at[1] - asked_at[0])
+
+
+def test_a_wait_asks_a_suspect_last(monkeypatch):
+    world = simulate("cluster 3", 2)
+    for suspect, other in ("n2", "n3"), ("n3", "n2"):
+        states = {suspect: MemberState.SUSPECT, other: MemberState.ALIVE}
+        monkeypatch.setattr(world.hosts["n1"].engine.membership, "status", states.get)
+        wait = start_wait(world, "n1")
+        wait.advance(2.0)
+        assert list(wait.queries) == [other]

@@ -25,6 +25,7 @@ from gossip_grpc.security import cluster_key
 from tests.discovery.test_dns import ask, data, query
 from tests.support import nodes
 from tests.support.processes import DEADLINE
+from tests.support.settling import wait_until_settled
 from tests.test_imports import imports, place, sources
 
 BEGINNERS = {
@@ -200,7 +201,7 @@ async def cluster(
         return nodes.config(name, *join, zone=name, cluster_key_file=str(key), **more)
 
     async with Node(config("b")) as b, Node(config("c", b)) as c:
-        await asyncio.gather(b.wait_ready(), c.wait_ready())
+        await wait_until_settled(b, c)
         await asyncio.gather(b.renew("web", 1), c.renew("web", 2))
         files = {"services_file": str(folder / "services.toml"), "data_dir": str(folder / "data")}
         loaded = Loaded(config("a", b, dns_listen="127.0.0.1:0", **files), {})

@@ -6,8 +6,9 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 
 from gossip_grpc import Node
-from tests.support.nodes import agree, config, until
+from tests.support.nodes import config, until
 from tests.support.ports import closed_port
+from tests.support.settling import wait_until_settled
 
 
 @asynccontextmanager
@@ -21,7 +22,7 @@ async def open_office_and_shop() -> AsyncIterator[tuple[Node, Node]]:
             await until(lambda: [site.is_reached for site in office.engine.view.sites.describe_sites()] == [True])
             for node, service, port in ((office, "api", 1), (shop, "api", 2), (shop, "till", 3), (shop, "till", 4)):
                 await node.renew(service, port, address="192.168.1.10", ttl=3_600)
-            await agree(office, shop)
+            await wait_until_settled(office, shop)
             yield office, shop
 
 

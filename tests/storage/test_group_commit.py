@@ -92,3 +92,20 @@ async def test_writers_that_return_one_by_one_share_a_commit(tmp_path: Path, mon
             node.storage.flush_paced()  # as for each push to a peer
         await asyncio.gather(*writers)
         assert node.storage.commits == before + 1
+
+
+def test_the_writers_of_a_burst_are_forgotten_after_one_smaller_commit():
+    group = after_commit_of(32)
+    group.record_writer(2, 0.0)
+    group.start_commit(2)
+    assert add_writer(group, 1) == math.inf  # an earlier commit has its change
+    group.end_commit(2, 0.0)
+    assert add_writer(group, 3) == 0
+
+
+async def test_a_commit_saves_each_of_its_writes_and_no_later_one(tmp_path):
+    async with followed(tmp_path / "d") as node:
+        records = [node.store.write(Kind.REGISTER, key, "v", 0) for key in "ab"]
+        await node.save()
+        records.append(node.store.write(Kind.REGISTER, "c", "v", 0))
+        assert list(map(node.storage.has_saved, records)) == [True, True, False]

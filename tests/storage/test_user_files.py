@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 import stat
 from collections.abc import AsyncIterator
 from pathlib import Path
@@ -145,3 +146,20 @@ async def test_config_check_rejects_a_database_that_the_node_would_reject(tmp_pa
         result = await run("config", "check", "--data-dir", directory, "--node-id", node_id)
         assert (result.exit_code, expected in result.output) == (code, True), result.output
     assert not (tmp_path / "new").exists()
+
+
+@pytest.mark.parametrize(
+    ("free", "free_elsewhere", "is_beside"),
+    [(10**12, 10**13, True), (10**6, 10**13, False), (10**6, 0, True), (1, 0, False)],
+)
+async def test_a_backup_is_prepared_where_it_leaves_room_for_writes(
+    tmp_path, monkeypatch, free, free_elsewhere, is_beside
+):
+    await stored_keys(tmp_path)
+    usage = shutil.disk_usage(tmp_path)
+    monkeypatch.setattr(
+        shutil, "disk_usage", lambda path: usage._replace(free=free if path == tmp_path else free_elsewhere)
+    )
+    copy = copies.copy_database(tmp_path / "state.db")
+    copy.unlink()
+    assert (copy.parent == tmp_path) == is_beside

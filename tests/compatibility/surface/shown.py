@@ -11,7 +11,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Iterator
-from contextlib import closing, contextmanager, redirect_stderr, redirect_stdout
+from contextlib import ExitStack, closing, contextmanager, redirect_stderr, redirect_stdout
 from http.client import HTTPConnection
 from logging import CRITICAL
 from pathlib import Path
@@ -26,6 +26,7 @@ from gossip_grpc.cli.base import INTERRUPTED
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.sites.report import SiteStatus
 from gossip_grpc.server.diagnostics import vitals
+from tests.support.settling import is_settled
 
 WAIT_TIMEOUT = 180.0
 """Timeout in seconds for every wait. It is generous, and never a measure of speed."""
@@ -183,7 +184,9 @@ def _cluster(folder: Path, key: Path) -> Iterator[BlockingNode]:
         inner.engine.stats.repairs["missing"] = 0
         inner.background.rejected_files["a file"] = "it would have a mistake"
         inner.engine.sites.report.describe_sites = lambda: [SiteStatus("There", True, "Hub", "A", 0.1, 1, 1, 1)]
-        with run("B", join=(node.peer_address,)) as other, _crashed("C", node, key):
+        with run("B", join=(node.peer_address,)) as other, ExitStack() as stack:
+            _wait(lambda: is_settled([node.status(), other.status()]))
+            stack.enter_context(_crashed("C", node, key))
             writing = threading.Thread(target=_write, args=(other, done))
             writing.start()
             try:

@@ -8,6 +8,8 @@ from threading import Event
 
 import pytest
 
+from gossip_grpc.core.copies.waits import Durability
+from gossip_grpc.server.copies.requests import CopyRequests
 from tests.support.nodes import wait_until
 from tests.support.ports import free_ports
 from tests.support.settling import is_settled
@@ -169,3 +171,19 @@ def test_an_overloaded_rolling_restart_hides_no_instance_of_another_machine(tmp_
         deployment.restart_all(random.Random())
         assert deployment.list_incomplete_lists() == []
         deployment.check_recovery()
+
+
+@pytest.mark.timings(range(1))
+def test_the_workload_finds_a_copy_that_was_never_made(tmp_path, monkeypatch):
+    async def confirm_without_asking(*_):
+        return Durability.DISK
+
+    def cut_off_each_node():
+        with ExitStack() as stack:
+            deployment = Deployment(stack, tmp_path)
+            for machine in deployment.machines:
+                deployment.inject("cut_from_peers", machine, 4)
+
+    monkeypatch.setattr(CopyRequests, "ask_for_copy", confirm_without_asking)
+    with pytest.raises(AssertionError, match="lacks"):
+        cut_off_each_node()
