@@ -81,7 +81,7 @@ class Directory:
         self.path = Path(path)
         self.database = self.path / DATABASE
         self.log = wal_path(self.database)
-        self.log_bytes = 0  # as of the last `verify_files`
+        self.log_bytes = self.database_modified_at = 0  # as of the last `verify_files`
         self._lock = LockDescriptor()
         self._inodes: dict[Path, tuple[int, int]] = {}
 
@@ -194,7 +194,10 @@ class Directory:
                     "node's data with `gossip-grpc backup` before you restart it"
                 )
             total += found.st_size
-            self.log_bytes = found.st_size  # the log comes last
+            if path is self.log:
+                self.log_bytes = found.st_size
+            else:
+                self.database_modified_at = found.st_mtime_ns
         if is_mounted_read_only(self.database):
             raise PermissionError(f"{self.path} is mounted read-only; mount it writable")
         return total

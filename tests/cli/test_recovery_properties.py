@@ -124,6 +124,10 @@ async def test_restore_accepts_exactly_the_complete_copies_of_a_database(random,
     async with Node(config(data_dir=str(database.parent))) as node:
         for item in generate_items(random, 300_000)[:100]:
             await node.kv.put(item.key, item.value, ttl=item.ttl)
+        checkpoint = f"import sqlite3; sqlite3.connect({str(database)!r}).execute('PRAGMA wal_checkpoint')"
+        subprocess.check_call([sys.executable, "-Sc", checkpoint])  # noqa: ASYNC221
+        for value in "after another program's checkpoint", "only in the log":
+            await node.kv.put("late", value)
         model = await read_state(node)
         assert database.with_name("state.db-wal").stat().st_size <= 100_000
         for name, script in (COMPLETE_COPIES | PARTIAL_COPIES).items():  # closing a file here would drop its locks

@@ -3,6 +3,8 @@
 import sqlite3
 from contextlib import closing
 
+import pytest
+
 from gossip_grpc import Node
 from gossip_grpc.storage import schema, writer
 from gossip_grpc.storage.checkpoints import has_log_marker
@@ -20,3 +22,24 @@ async def test_the_marker_lasts_until_an_older_release_starts_on_the_database(tm
         head = schema.read_head(copy)
         schema.write_head(copy, head._replace(sequence_reserve=head.sequence_reserve + 20))  # as 0.9.0 starts
         assert not has_log_marker(copy)
+
+
+def looks_complete_without_log(database):
+    with closing(sqlite3.connect(f"{database.as_uri()}?immutable=1", uri=True)) as bare:
+        return has_log_marker(bare)
+
+
+@pytest.mark.parametrize("has_reader", [False, True])
+@pytest.mark.parametrize("mode", ["PASSIVE", "TRUNCATE"])
+async def test_another_programs_checkpoint_leaves_no_marker_in_a_database_that_lacks_writes(tmp_path, mode, has_reader):
+    async with Node(config(data_dir=str(tmp_path))) as node:
+        with closing(sqlite3.connect(database := tmp_path / "state.db", isolation_level=None)) as other:
+            for number in range(3):
+                other.execute(f"PRAGMA wal_checkpoint({mode})").fetchall()
+                if has_reader:
+                    other.execute("BEGIN")
+                    has_log_marker(other)
+                    await node.kv.put("during the read", "v")
+                    other.execute("COMMIT")
+                await node.kv.put(f"later/{number}", "v")
+                assert (looks_complete_without_log(database), has_log_marker(other)) == (False, True)
