@@ -36,9 +36,9 @@ def has_missed(source: HistorySource | None, moment: float) -> bool:
     return source is None or any(start - 1 <= moment <= end for start, end in _list_blind_periods(source))
 
 
-def find_uncovered(sources: Sequence[HistorySource], since: float) -> _Period | None:
-    """Return the span of the moments since a time that none of the journals covers."""
-    uncovered = {(since, inf)}
+def find_uncovered(sources: Sequence[HistorySource], since: float, until: float = inf) -> _Period | None:
+    """Return the span of the moments of a period that none of the journals covers."""
+    uncovered = {(since, until)}
     for source in sources:
         # One write reaches the nodes at different times, so their gaps for it need not overlap.
         blind = [(start - REPLICATION_MARGIN, end) for start, end in _list_blind_periods(source)]
@@ -47,7 +47,7 @@ def find_uncovered(sources: Sequence[HistorySource], since: float) -> _Period | 
     return (min(start for start, _ in uncovered), max(end for _, end in uncovered)) if uncovered else None
 
 
-def describe_missing(changes: History, prefix: str, since: float) -> Iterator[str]:
+def describe_missing(changes: History, prefix: str, since: float, until: float) -> Iterator[str]:
     """Yield each reason why a listing may lack changes of its period."""
     for source in changes.sources:
         if source.problem and not source.is_off:
@@ -57,7 +57,7 @@ def describe_missing(changes: History, prefix: str, since: float) -> Iterator[st
     if read and not whole:
         parts = ", ".join(sorted({repr(part) for source in read for part in source.prefixes}))
         yield f"history_prefixes or the client's permissions cover only a part of {prefix!r}: {parts}"
-    if read and (period := find_uncovered(whole or read, since)):
+    if read and (period := find_uncovered(whole or read, since, until)):
         yield (
             f"the history lacks changes between {format_time(period[0])} and {format_time(ceil(period[1]))}, because "
             "it begins later or has a gap"

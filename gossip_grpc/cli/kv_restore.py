@@ -70,11 +70,12 @@ _SKIPPED = {
 @since_option
 @click.option("--until", type=PastTimeType(), help="With --prefix: leave the keys that have changed after this time.")
 @click.option("--overwrite", is_flag=True, help="With --prefix: also undo edits, back to the values at --since.")
+@click.option("--with-expiry", is_flag=True, help="Give KEY the expiry time of its version, as --prefix always does.")
 @click.option("--dry-run", is_flag=True, help="Show what would be restored, and write nothing.")
 @click.option(
     "--allow-unsynced",
     is_flag=True,
-    help="Write even during a partition, which erases the other side's edits of these keys.",
+    help="With --prefix: write even during a partition, which erases the other side's edits of these keys.",
 )
 @durability_option
 @node_options()
@@ -89,6 +90,7 @@ def restore(
     since: float | None,
     until: float | None,
     overwrite: bool,
+    with_expiry: bool,
     dry_run: bool,
     allow_unsynced: bool,
     durability: str | None,
@@ -96,13 +98,14 @@ def restore(
     """Write an earlier value of a key again, or undo the deletes under a prefix.
 
     VERSION is from `kv history`. The default is the last value that was replaced or deleted, in the journal of any
-    member. This is an ordinary put without a TTL, so the value that it replaces enters the history in turn.
+    member. This is an ordinary put, which has no TTL unless you pass --with-expiry. The value that it replaces enters
+    the history in turn.
 
     With --prefix and --since, each key that was deleted since then gets its last value and expiry time back. A key that
     has a value keeps it, unless you pass --overwrite. No key is deleted.
 
     The exit code is 6 if the history lacks a part of the period or of the prefix; the rest is still restored. It is
-    also 6 during a partition, when nothing is written. It is 7 if a key was left because it was written meanwhile.
+    also 6 during a partition, when --prefix writes nothing. It is 7 if a key was left because it was written meanwhile.
 
     Examples:
       gossip-grpc kv restore users/7/phone
@@ -115,18 +118,19 @@ def restore(
     if prefix is None:
         if since is not None or until is not None or overwrite:
             raise click.UsageError("--since, --until and --overwrite need --prefix.")
-        _restore_key(settings, str(key), wanted, durability, dry_run=dry_run, allow_unsynced=allow_unsynced)
+        _restore_key(settings, str(key), wanted, durability, dry_run=dry_run, with_expiry=with_expiry)
         return
     if since is None:
         raise click.UsageError("--prefix needs --since, a time just before the mistake, such as --since 10m.")
-    if until is not None and until <= since:
+    until = inf if until is None else until
+    if until <= since:
         raise click.UsageError("--until must be later than --since.")
     with connect_for_history(settings) as client:
         found = client.kv.changes(prefix, since=since, all_nodes=True)
         check_sources(found, since)
         warn_if_pattern(prefix, found)
-        steps = undo.plan_steps(found, since=since, until=inf if until is None else until, overwrite=overwrite)
-        missing = [*describe_missing(found, prefix, since), *_describe_lost_keys(steps, found)]
+        steps = undo.plan_steps(found, since=since, until=until, overwrite=overwrite)
+        missing = [*describe_missing(found, prefix, since, until), *_describe_lost_keys(steps, found)]
         advice = "keys may still be missing; `gossip-grpc kv load BACKUP --prefix PREFIX` reads them from a backup"
         if not allow_unsynced and (unseen := describe_unseen_writers(client, found.sources)):
             missing, advice = [*missing, unseen], _UNSYNCED_ADVICE
@@ -157,14 +161,14 @@ def _predict_errors(client: Client, writes: Sequence[Step]) -> None:
 
 def _describe_lost_keys(steps: Sequence[Step], found: History) -> Iterator[str]:
     if keys := [step.version.key for step in steps if step.is_doubtful]:
-        yield f"the history may lack the last value of {show.format_count(len(keys), 'key')}, such as {keys[0]!r}"
+        yield f"the history may lack the right value of {show.format_count(len(keys), 'key')}, such as {keys[0]!r}"
     # Another journal would list such a delete if it were from this period.
     is_only_journal = sum(not source.problem for source in found.sources) == 1
     if is_only_journal and (count := sum(step.outcome is Outcome.UNDATED for step in steps)):
         yield f"the history lacks the time of {show.format_count(count, 'delete')}"
 
 
-def _find_previous_value(client: Client, key: str, *, allow_unsynced: bool) -> Version:
+def _find_previous_value(client: Client, key: str) -> Version:
     """Return the last value that was replaced or deleted. Exit if the history may lack a later one."""
     from gossip_grpc.client.operations.history import get_history  # noqa: PLC0415 - imports gRPC
 
@@ -178,12 +182,6 @@ def _find_previous_value(client: Client, key: str, *, allow_unsynced: bool) -> V
     if not found:
         advice = ". For several keys, pass --prefix and --since" * key.endswith(("/", "*"))
         fail(f"the history has no earlier value of {key!r}{advice}", code=EXIT_NOT_FOUND)
-    sources = found.sources
-    if not allow_unsynced and any(source.problem and not source.is_off for source in sources):
-        # Only a listing of changes tells a crashed member from one that may be running.
-        sources = client.kv.changes(key, values=False, all_nodes=True, limit=1).sources
-    if not allow_unsynced and (unseen := describe_unseen_writers(client, sources)):
-        fail(unseen, _UNSYNCED_ADVICE, code=EXIT_INCOMPLETE)
     version = found[0]
     if version.replaced_by not in listed and find_uncovered(found.sources, version.ended_at or 0):
         fail(
@@ -201,17 +199,21 @@ def _restore_key(
     durability: str | None,
     *,
     dry_run: bool,
-    allow_unsynced: bool,
+    with_expiry: bool,
 ) -> None:
     with settings.client() as client:
-        if wanted is not None:
-            version = find_version(client, key, wanted)
-        else:
-            version = _find_previous_value(client, key, allow_unsynced=allow_unsynced)
-        if version.expires_at is not None:
-            warn("this version had a TTL, but the restored value has none. A restore with --prefix keeps expiry times")
+        version = _find_previous_value(client, key) if wanted is None else find_version(client, key, wanted)
+        is_expiring = with_expiry and version.expires_at is not None
+        if is_expiring:
+            now = undo.read_node_time(client.kv.history(key, all_nodes=True, limit=1))
+            if (version.expires_at or inf) <= now:
+                fail(f"this version has expired at {format_time(version.expires_at)}", code=EXIT_NOT_FOUND)
+        elif version.expires_at is not None:
+            warn("this version had a TTL, but the restored value has none. Pass --with-expiry to keep its expiry time")
         if dry_run:
             warn_if_unwritable(client, [key])
+        elif is_expiring:
+            undo.write_versions(client, {key: version}, {}, durability, now)
         else:
             client.kv.restore(version, durability=durability)
     if settings.json:

@@ -71,7 +71,10 @@ def plan_steps(changes: History, *, since: float, until: float = inf, overwrite:
     for _, group in groupby(changes, attrgetter("key")):
         versions = list(group)
         step = _plan_key(versions, since, until, now, overwrite=overwrite)
-        if since <= (versions[0].written_at or since) <= until and _may_lack_deleted_value(versions, sources):
+        period = [each for each in versions if since <= (each.written_at or since) <= until]
+        # The wanted value is the one before the last delete or, for an overwrite, before the period's first write.
+        undone = period[-1] if overwrite and period else versions[0]
+        if versions[0] in period and (overwrite or undone.is_delete) and _may_lack_previous(undone, versions, sources):
             step = step or Step(versions[0], Outcome.LOST)
             step.is_doubtful = True
         if step is not None:
@@ -84,12 +87,15 @@ def read_node_time(changes: History) -> float:
     return min((source.read_at for source in changes.sources if source.read_at), default=time.time())
 
 
-def _may_lack_deleted_value(versions: Sequence[Version], sources: Mapping[str, HistorySource]) -> bool:
-    """Whether a delete is missing from its own node's journal, while no other node was there to record its value."""
-    delete, source = versions[0], sources.get(versions[0].node_id)
-    if not (delete.is_delete and delete.written_at and has_missed(source, delete.written_at)):
+def _may_lack_previous(write: Version, versions: Sequence[Version], sources: Mapping[str, HistorySource]) -> bool:
+    """Whether a write is missing from its own node's journal, while no other node recorded the value that it ended."""
+    source = sources.get(write.node_id)
+    if not (write.written_at and has_missed(source, write.written_at)):
         return False
-    return len(versions) == 1 or (versions[1].ended_at or inf) > delete.written_at + MAX_ARRIVAL_DELAY
+    if earlier := versions[versions.index(write) + 1 :]:
+        return (earlier[0].ended_at or inf) > write.written_at + MAX_ARRIVAL_DELAY
+    # Otherwise each key that a node without a journal has created would be in doubt.
+    return write.is_delete or not (source is None or source.problem)
 
 
 def _select_values(versions: Sequence[Version], since: float) -> list[Version]:
@@ -133,8 +139,10 @@ def apply_steps(client: Client, steps: Sequence[Step], durability: str | None, n
     done, clock_offset = 0, node_time - time.monotonic()
     for batch in _split_batches([step for step in steps if step.is_write]):
         while batch:
+            versions = {key: step.version for key, step in batch.items()}
+            conditions = {key: step.expected for key, step in batch.items()}
             try:
-                _write_batch(client, batch, durability, time.monotonic() + clock_offset)
+                write_versions(client, versions, conditions, durability, time.monotonic() + clock_offset)
             except ConditionFailedError as error:
                 batch.pop(error.metadata["key"]).outcome = Outcome.CONFLICT
             except GossipError as error:
@@ -145,17 +153,24 @@ def apply_steps(client: Client, steps: Sequence[Step], durability: str | None, n
                 break
 
 
-def _write_batch(client: Client, batch: Mapping[str, Step], durability: str | None, now: float) -> None:
+def write_versions(
+    client: Client,
+    versions: Mapping[str, Version],
+    conditions: Mapping[str, Dot | None],
+    durability: str | None,
+    now: float,
+) -> None:
+    """Write earlier values atomically, with their exact expiry times. `now` is the nodes' Unix time."""
     from gossip_grpc.client.operations.conditional import apply_changes  # noqa: PLC0415 - imports gRPC
 
     call = apply_changes(
-        conditions={key: step.expected for key, step in batch.items()},
-        put={key: _value_of(step) for key, step in batch.items()},
+        conditions=conditions,
+        put={key: _value_of(version) for key, version in versions.items()},
         durability=durability,
     )
     request: Any = call.request
     for put in request.puts:
-        if (expires_at := batch[put.key].version.expires_at) is not None:
+        if (expires_at := versions[put.key].expires_at) is not None:
             put.expire_time.FromMilliseconds(round(expires_at * 1000))
             put.ttl.FromMilliseconds(max(int((expires_at - now) * 1000), 1))
     client.run(call)
@@ -165,7 +180,7 @@ def _split_batches(steps: Sequence[Step]) -> Iterator[dict[str, Step]]:
     batch: dict[str, Step] = {}
     total = 0
     for step in steps:
-        size = count_bytes(_value_of(step))
+        size = count_bytes(_value_of(step.version))
         if batch and (len(batch) == MAX_BATCH_KEYS or total + size > MAX_BATCH_BYTES):
             yield batch
             batch, total = {}, 0
@@ -174,6 +189,6 @@ def _split_batches(steps: Sequence[Step]) -> Iterator[dict[str, Step]]:
     yield batch
 
 
-def _value_of(step: Step) -> str | bytes:
-    assert step.version.value is not None  # noqa: S101 - the listing has values, and no delete is restored
-    return step.version.value
+def _value_of(version: Version) -> str | bytes:
+    assert version.value is not None  # noqa: S101 - the listing has values, and no delete is restored
+    return version.value

@@ -8,7 +8,7 @@ import time
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.cli import undo
+from gossip_grpc.cli import history_coverage, undo
 from gossip_grpc.cli.history_coverage import find_uncovered
 from gossip_grpc.cli.times import PastTimeType, format_time
 from gossip_grpc.client import Dot, History, HistoryGap, HistorySource, Origin, Version, VersionState
@@ -82,11 +82,11 @@ async def test_nothing_is_written_while_an_unreachable_member_may_be_running(has
             node.driver.step(lambda now: node.engine.on_push(origin, address, [record], None, now))
             if not has_crashed:
                 assert await restore(node, "1h", "--timeout=1m") == (6, {"u/1": "unsynced"})
-                assert (await command(node, "restore", "u/1", "--timeout=1m")).exit_code == 6
                 assert await read_all(node) == {}
             options = ["--allow-unsynced"] * (not has_crashed)
             assert await restore(node, "1h", "--timeout=1m", *options) == (6, {"u/1": "restored"})
-            assert (await command(node, "restore", "u/1", "--timeout=1m", *options)).exit_code == 0
+            single = await command(node, "restore", "u/1", "--timeout=1m")  # an ordinary put
+            assert (single.exit_code, "Warning: z " in single.stderr) == (0, True)
 
 
 async def test_a_delete_at_a_node_without_a_history_is_lost_if_the_others_were_away(tmp_path):
@@ -130,6 +130,53 @@ async def test_one_key_does_not_get_an_older_value_in_place_of_a_lost_one():
         assert await read_all(node) == {"k": "older"}
 
 
+async def test_one_key_gets_its_exact_expiry_time_on_request():
+    async with Node(config(history_prefixes="*")) as node:
+        await node.kv.put("k", "right", ttl=600)
+        before = await node.kv.get("k")
+        for options, expiry in (["--with-expiry"], before.expires_at), ([], None):
+            await node.kv.put("k", "wrong")
+            done, entry = await command(node, "restore", "k", *options), await node.kv.get("k")
+            assert (entry.value, entry.expires_at, "--with-expiry" in done.stderr) == ("right", expiry, not options)
+        await node.kv.put("k", "brief", ttl=0.01)
+        await node.kv.put("k", "live")
+        await asyncio.sleep(0.02)
+        failed = await command(node, "restore", "k", "--with-expiry")
+        assert (failed.exit_code, await read_all(node)) == (1, {"k": "live"})
+
+
+async def test_an_overwrite_reports_a_value_that_no_journal_has_seen(tmp_path, monkeypatch):
+    monkeypatch.setattr(undo, "MAX_ARRIVAL_DELAY", 0)
+    async with Node(config("a")) as a:
+        settings = config("b", a, history_prefixes="*", data_dir=str(tmp_path))
+        async with Node(settings) as b:
+            await a.kv.put("u/1", "stale")
+            await agree(a, b)
+        await a.kv.put("u/1", "right")
+        await asyncio.sleep(0.01)  # a journal reports its times in milliseconds
+        since = time.time()
+        await a.kv.put_many({"u/1": "wrong", "u/new": "x"})
+        await asyncio.sleep(0.01)
+        async with Node(settings) as b:
+            await agree(a, b)
+            done = await command(b, "restore", "--prefix=u/", f"--since={since}", "--overwrite")
+            assert (done.exit_code, "1 key, such as 'u/1'" in done.stderr) == (6, True)
+
+
+async def test_a_gap_after_the_period_leaves_an_undo_complete(monkeypatch):
+    monkeypatch.setattr(history_coverage, "REPLICATION_MARGIN", 0)
+    async with Node(config(history_prefixes="*", history_max_bytes=1 << 20)) as node:
+        await node.kv.put("u/1", "x")
+        await node.kv.delete("u/1")
+        await asyncio.sleep(1.1)  # a write counts as missed up to a second before a gap
+        until = time.time()
+        await asyncio.sleep(0.01)
+        for value in bytes(600_000), "small":
+            await node.kv.put("too large for the journal", value)
+        assert (await restore(node, "1h", "--dry-run"))[0] == 6
+        assert await restore(node, "1h", f"--until={until}") == (0, {"u/1": "restored"})
+
+
 def version(second, value, state="current", replaced_by=None, ended=None):
     """A write of node a, whose times count from MOMENT, and whose time is also its ID."""
     dot, successor = (None if at is None else Dot(Origin("a", 1), 1000 + at) for at in (second, replaced_by))
@@ -153,6 +200,13 @@ def source(name, *gaps):
         ([version(20, None), version(-90, "x", "deleted", 20, 20)], [("restored", False)]),
         ([version(20, None), version(-90, "x", "deleted", 20, 70)], [("restored", True)]),
         ([version(20, None)], [("lost", True)]),
+        ([version(20, "y")], [("created", True)]),
+        ([version(20, "y"), version(-90, "x", "replaced", 20, 20)], [("restored", False)]),
+        ([version(20, "x"), version(-90, "x", "replaced", 20, 70)], [("lost", True)]),
+        (
+            [version(80, None), version(20, "y", "deleted", 80, 80), version(-90, "x", "replaced", 20, 70)],
+            [("restored", True)],
+        ),
     ],
 )
 def test_a_node_that_was_away_neither_revives_an_old_delete_nor_fills_a_gap(versions, expected):
