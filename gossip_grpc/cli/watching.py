@@ -6,12 +6,11 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterable
-from datetime import datetime
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 import click
 
-from gossip_grpc.cli import show
+from gossip_grpc.cli import show, times
 from gossip_grpc.cli.base import combine_options, reject_empty
 from gossip_grpc.errors import GossipError
 
@@ -100,7 +99,7 @@ def _format_line(event: _WatchEvent, about: str) -> str:
 
 def format_time(at: float | None) -> str:
     """Format the time of an event. Snapshot entries have none, so they get the current time."""
-    return f"{datetime.fromtimestamp(time.time() if at is None else at).astimezone():%H:%M:%S}"
+    return times.format_time_for_stdout(time.time() if at is None else at, "%H:%M:%S")
 
 
 def format_value(given: str | bytes) -> str:

@@ -31,6 +31,7 @@ from gossip_grpc import __version__
 from gossip_grpc.cli import main
 from gossip_grpc.cli.base import LazyGroup
 from gossip_grpc.cli.root import COMMANDS, root
+from gossip_grpc.cli.times import PastTimeType
 from gossip_grpc.common import input_files
 from gossip_grpc.config.node_settings import Loaded, load
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
@@ -436,6 +437,14 @@ def test_a_long_value_in_a_watch_is_cut_off_on_a_terminal_only(node: FakeNode, c
     assert f'k: "{"x" * 58}…' in cli("kv", "watch", terminal=100).out
 
 
+def test_the_time_of_a_watch_on_a_terminal_can_be_pasted_into_since(node: FakeNode, cli: Cli) -> None:
+    put = kv_pb2.KeyValueServiceWatchResponse(kind=kv_pb2.KEY_VALUE_EVENT_KIND_PUT, key="k", entry=entry("k", "x"))
+    node.answers[kv_pb2.KeyValueServiceWatchRequest] = [put, REFUSED]
+    printed = cli("kv", "watch", terminal=100).out.split()[0]
+    assert re.search(r"(Z|[+-]\d\d:\d\d)$", printed)
+    assert PastTimeType()(printed) == pytest.approx(time.time(), abs=DEADLINE)
+
+
 def test_a_watch_of_counters_shows_their_values(node: FakeNode, cli: Cli) -> None:
     def counter(value: int) -> counter_pb2.Counter:
         return counter_pb2.Counter(key="c", value=value)
@@ -775,10 +784,11 @@ def test_explain_describes_the_reason_for_a_status(node: FakeNode, cli: Cli, mon
         "  node-a  accusing it: phi 12.3, last heartbeat 4.2 s ago (one every 0.50 s, deviation 0.10 s)",
         f"  b       did not report its view; query it with --address {nobody}",
         "accused by:",
-        "  node-a  cannot reach it, since 1970-01-01 00:00:00Z, 4.0 s ago, phi 8.0",
+        "  node-a  cannot reach it, since 1970-01-01 00:00:00, 4.0 s ago, phi 8.0",
         "to be declared dead: 2 members must accuse it",
     ]
     assert node.requests == [cluster_pb2.ClusterServiceExplainMemberRequest(node_id="c")]
+    assert "since 1970-01-01 00:00:00Z," in cli("members", "explain", "c", terminal=100).out
 
 
 def test_explain_queries_the_other_monitors(node: FakeNode, cli: Cli) -> None:

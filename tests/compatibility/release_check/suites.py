@@ -1,6 +1,6 @@
 """The test modules of each release that use its public API, and those of their tests that fail by design.
 
-docs/upgrades.md explains each corrected result and each changed behaviour to users.
+CHANGELOG.md explains each corrected result to users, and docs/upgrades.md each changed behaviour.
 """
 
 from typing import NamedTuple
@@ -75,11 +75,6 @@ class Difference(NamedTuple):
 
 
 CORRECTED_RESULTS = (
-    Difference(
-        "0.9.0",
-        "A printed time had no zone, so it meant another moment when pasted elsewhere",
-        "explain_describes_the_reason_for_a_status explain_says_in_words_why_a_member_is_what_it_is",
-    ),
     Difference(
         "0.8.0",
         "The conversion that `kv load` printed for a JSON map rounded numbers. It now reads maps and CSV itself",
