@@ -17,7 +17,7 @@ from typing import IO, TYPE_CHECKING, Any, NamedTuple
 
 import click
 
-from gossip_grpc.cli import dry_runs, entry_files, several, show, watching
+from gossip_grpc.cli import dry_runs, entry_files, json_maps, several, show, watching
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options, warn, without_log_option
 from gossip_grpc.cli.foreign_formats import ConsulImportDetector, decode_start, describe_foreign_format
 from gossip_grpc.cli.progress import ProgressLine
@@ -44,9 +44,6 @@ _MAX_ENTRY_LINES = 100
 
 _TRUNCATED_MESSAGE = "an entry or the array is not closed, so the file may be truncated"
 
-MAX_MAP_BYTES = 64 << 20
-"""The size of a --map, which is parsed in memory."""
-
 _SQLITE_MAGIC = b"SQLite format 3\x00"
 _SNIFFED_BYTES = 4096
 
@@ -57,9 +54,7 @@ _EXPIRY_TOLERANCE = 1.0
 @click.command(cls=Command)
 @click.argument("file", type=click.File("rb"))
 @click.option("--prefix", metavar="TEXT", help="Load only the keys with this prefix. A backup requires this option.")
-@click.option(
-    "--map", "is_map", is_flag=True, help='FILE is one JSON object of keys and values, such as {"a": 1}, up to 64 MiB.'
-)
+@click.option("--map", "is_map", is_flag=True, help='FILE is one JSON object of keys and values, such as {"a": 1}.')
 @click.option("--dry-run", is_flag=True, help="List the keys that would change, and write nothing.")
 @click.option("--skip", type=click.IntRange(0), default=0, metavar="N", help="Skip the first N entries.")
 @without_log_option
@@ -82,7 +77,8 @@ def load(
     Objects may span several lines or be in an array, so the JSON output of `kv get`, `kv list` and `consul kv export`
     is accepted too. An entry whose expires_at has passed is skipped, so an old dump removes no key.
 
-    CSV needs a header that names these fields, in any order. Cells, and numbers in a --map, are stored as written.
+    CSV needs a header that names these fields, in any order. Cells, and numbers in a --map, are stored as written. A
+    line or an entry of a --map may have up to 64 MiB.
 
     A file from `gossip-grpc backup` undoes a wrong delete or overwrite. Its keys keep their expiry times. Expired and
     node-bound keys are skipped, and keys that the backup lacks stay as they are.
@@ -135,10 +131,12 @@ def _format_load_command(settings: SharedOptions, prefix: str | None, *, dry_run
 
 
 def _peek(file: IO[bytes]) -> tuple[bytes, IO[bytes]]:
-    """Return the first bytes of a file or a pipe, and the whole input. JSON lines need not wait for more."""
-    if hasattr(file, "peek") and (start := bytes(file.peek(_SNIFFED_BYTES))).startswith(b"{"):
-        return start, file
-    start = file.read(_SNIFFED_BYTES)
+    """Return enough of the first bytes of a file or a pipe to tell its format, and the whole input."""
+    start, read_available = b"", getattr(file, "read1", file.read)
+    while len(start) < _SNIFFED_BYTES and (more := read_available(_SNIFFED_BYTES)):
+        text = decode_start(start := start + more)
+        if text.lstrip().startswith(("{", "[")) or entry_files.find_csv_layout(text.rpartition("\n")[0]):
+            break
     if not file.seekable():
         return start, input_files.rewind_stream(start, file)
     file.seek(-len(start), os.SEEK_CUR)
@@ -415,22 +413,15 @@ class _EntryReader:
             self._warned.add(message)
             warn(f"line {self._line}: {message}")
 
-    def _read_map(self) -> str:
-        data = bytearray()
-        for line in self._read_lines(MAX_MAP_BYTES):
-            if self._read > MAX_MAP_BYTES:
-                raise ConfigError(f"a --map may have at most {MAX_MAP_BYTES >> 20} MiB; split it, or use JSON lines")
-            data += line.encode()
-        return data.decode().removesuffix("\n")
-
     def _iter_other_format(self) -> Iterator[tuple[Any]]:
         if self._csv_layout is not None:
             yield from (
                 (row,) for row in entry_files.read_csv(self._read_lines(), self._csv_layout, self._warn_about_line)
             )
             return
-        for self._line, member in entry_files.read_json_map(self._read_map()):  # noqa: B020  for errors
-            yield (member,)
+        members = json_maps.read_members(self._read_lines(json_maps.MAX_ENTRY_BYTES))
+        for self._line, key, value in members:
+            yield ({"key": key, "value": value},)
 
     def _iter_objects(self) -> Iterator[tuple[Any]]:
         """Yield each JSON object, whether alone or in an array, regardless of line breaks."""

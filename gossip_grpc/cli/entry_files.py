@@ -1,13 +1,12 @@
-"""Reads CSV and JSON maps for `kv load`, as the objects that JSON lines would have. No value is reinterpreted."""
+"""Reads CSV for `kv load`, as the objects that JSON lines would have. No value is reinterpreted."""
 
 from __future__ import annotations
 
 import csv
-import json
 import re
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import Any, NamedTuple
+from typing import NamedTuple
 
 from gossip_grpc.common.input_files import MAX_FILE_BYTES
 
@@ -16,7 +15,6 @@ _DELIMITERS = ",;\t|"
 _LINE = re.compile(r"[^\r\n]*(?:\r\n?|\n)|[^\r\n]+")
 _RULE = re.compile(r"\s*(:?-+:?|=+)\s*")
 _COMMENT = re.compile(r"\s*(#|//|--|;|<!--)")
-_SPACE = re.compile(r"[ \t\r\n]*")
 
 
 class CsvLayout(NamedTuple):
@@ -132,26 +130,3 @@ def _convert_row(header: list[str], row: list[str], delimiter: str) -> dict[str,
     if (cells["key"].strip().lower(), cells["value"].strip().lower()) == ("key", "value"):
         raise ValueError("the CSV header is repeated; remove this row")
     return {name: cell for name, cell in cells.items() if name in ("key", "value") or (name in _COLUMNS and cell)}
-
-
-def read_json_map(text: str) -> Iterator[tuple[int, dict[str, Any]]]:
-    """Yield each member of a JSON object with its line number. A value other than a string keeps its JSON text.
-
-    Raises:
-        ValueError: the text is not one JSON object. Nothing was yielded.
-    """
-    decoder = json.JSONDecoder(parse_int=str, parse_float=str)
-    if text.lstrip().startswith("[") or not isinstance(decoder.decode(text), dict):
-        raise ValueError('with --map, the file must be one JSON object such as {"a": "b"}')
-
-    def skip(place: int) -> int:
-        return _SPACE.match(text, place).end()  # type: ignore[union-attr]  # it always matches
-
-    line, counted, place = 1, 0, skip(0)
-    while text[place] != "}" and text[place := skip(place + 1)] != "}":
-        line, counted = line + text.count("\n", counted, place), place
-        key, place = decoder.raw_decode(text, place)
-        start = skip(skip(place) + 1)
-        value, end = decoder.raw_decode(text, start)
-        yield line, {"key": key, "value": value if text[start] == '"' else text[start:end]}
-        place = skip(end)

@@ -4,7 +4,7 @@ import io
 
 import pytest
 
-from gossip_grpc.cli import bulk
+from gossip_grpc.cli import json_maps
 from tests.cli.test_bulk import command
 from tests.cli.test_history import read_all
 
@@ -44,9 +44,43 @@ async def test_a_header_may_arrive_in_pieces(node):
     assert await read_all(node) == {"a": "on"}
 
 
-@pytest.mark.parametrize("end", [b" ", b"\n"])
-async def test_a_map_has_one_limit_whatever_its_lines(node, end, monkeypatch):
-    monkeypatch.setattr(bulk, "MAX_MAP_BYTES", 18 << 20)
-    for megabytes, code in (17, 0), (19, 2):
-        done = await command(node, "load", "-", "--map", given=b"{" + (b" " * (1 << 20) + end) * megabytes + b'"a": 1}')
-        assert (done.exit_code, "18 MiB" in done.stderr) == (code, bool(code))
+@pytest.mark.parametrize("text", [b"key,value\na,on\nb\n", b' [{"key": "a", "value": "on"}, 1\n'])
+async def test_the_first_rows_of_a_pipe_wait_for_no_further_input(node, text):
+    rest = io.BytesIO(text)
+
+    class OpenPipe(io.RawIOBase):
+        def readable(self):
+            return True
+
+        def readinto(self, buffer):
+            assert rest.tell() < len(text), "this read would block"
+            return rest.readinto(buffer)
+
+    done = await command(node, "load", "-", given=io.BufferedReader(OpenPipe()))
+    assert (done.exit_code, await read_all(node)) == (2, {"a": "on"})
+
+
+async def test_a_map_limits_its_lines_and_entries_but_not_their_number(node, monkeypatch):
+    monkeypatch.setattr(json_maps, "MAX_ENTRY_BYTES", 1 << 20)
+    large = "{" + ",\n".join(f'"{number}": [\n"{"x" * 100_000}"]' for number in range(15)) + "}"
+    for text, code in (large.replace("\n", ""), 2), (f'{{"all": {large}}}', 2), (large, 0):
+        done = await command(node, "load", "-", "--map", given=text.encode())
+        assert (done.exit_code, "1 MiB" in done.stderr, len(await read_all(node))) == (
+            code,
+            bool(code),
+            15 * (not code),
+        )
+
+
+@pytest.mark.parametrize(
+    ("text", "error"),
+    [
+        ('{"a": 1}\n{"b": 2}\n', "line 2: invalid JSON: extra data at column 1"),
+        ('{"a": 1,\n}\n', "line 2: invalid JSON: expecting property name"),
+        ('{"a": 1,\n"b": [1, 2,\n3 4,\n5]}\n', "line 3: invalid JSON: expecting ',' delimiter at column 3"),
+        ('{"a": 1,\n"b": 2\n', "line 2: invalid JSON: expecting ','"),
+    ],
+)
+async def test_an_invalid_map_names_its_line_and_writes_nothing(node, text, error):
+    done = await command(node, "load", "-", "--map", given=text.encode())
+    assert (done.exit_code, error in done.stderr, await read_all(node)) == (2, True, {}), done.stderr
