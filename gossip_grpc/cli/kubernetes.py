@@ -43,9 +43,7 @@ class KubernetesRelease:
         self._selector = ",".join(map("=".join, nodes["spec"]["selector"]["matchLabels"].items()))
         pod = nodes["spec"]["template"]["spec"]
         self._variables = {each["name"]: each.get("value") for each in pod["containers"][0].get("env", ())}
-        volume: Any = next((each for each in pod.get("volumes", ()) if each["name"] == "security"), {})
-        sources = volume.get("projected", {}).get("sources", ())
-        names = [source["secret"]["name"] for source in sources if "secret" in source]
+        names = _list_security_secrets(nodes)
         if "GOSSIP_ACCESS_FILE" not in self._variables or not names:
             fail(f"{target} accepts no tokens; upgrade its release with --set security.tokens=true", code=EXIT_USAGE)
         *self._tls_secrets, self.access_secret = names
@@ -73,8 +71,17 @@ class KubernetesRelease:
         if any(_read_entry(secret, entry) for entry in ("cluster.key", "tls.key", _ACCESS_FILE)):
             return "has the files of other nodes"
         token = _read_entry(secret, "token").strip()
-        is_foreign = token and hashlib.sha256(token).hexdigest() not in self.access_text
-        return f"has a token that {self._name} does not know" if is_foreign else ""
+        if not token or (sha256 := hashlib.sha256(token).hexdigest()) in self.access_text:
+            return ""
+        # The token was revoked, unless it is for other nodes. Two releases may have the same CA.
+        own, stored = self._read_authorities().get("ca.crt", b""), _read_entry(secret, "ca.crt")
+        if own != stored and _list_public_keys(own).isdisjoint(_list_public_keys(stored)):
+            return f"has a token and a CA that {self._name} does not know"
+        for nodes in json.loads(self._run_kubectl("get", "statefulsets,daemonsets", "--output=json"))["items"]:
+            names = _list_security_secrets(nodes)
+            if names and sha256.encode() in _read_entry(self._get_object("secret", names[-1]), _ACCESS_FILE):
+                return f"belongs to {nodes['metadata']['name']}"
+        return ""
 
     def store_access_file(self, text: str) -> None:
         """Replace the access file. A changed annotation makes the kubelet update the pods' files at once."""
@@ -119,6 +126,24 @@ class KubernetesRelease:
         if done.returncode:
             fail(f"kubectl {arguments[0]} failed:", *done.stderr.strip().splitlines()[-3:])
         return done.stdout.strip()
+
+
+def _list_security_secrets(nodes: Any) -> list[str]:
+    """Return the names of the Secrets that a StatefulSet or DaemonSet mounts. That of an access file is the last."""
+    volumes = nodes["spec"]["template"]["spec"].get("volumes", ())
+    volume: Any = next((each for each in volumes if each["name"] == "security"), {})
+    return [source["secret"]["name"] for source in volume.get("projected", {}).get("sources", ()) if "secret" in source]
+
+
+def _list_public_keys(pem: bytes) -> set[bytes]:
+    """Identify CAs by their keys, because a certificate may be signed again."""
+    from cryptography import x509  # noqa: PLC0415  it takes time to import
+
+    try:
+        certificates = x509.load_pem_x509_certificates(pem)
+    except ValueError:
+        return set()
+    return {x509.SubjectKeyIdentifier.from_public_key(each.public_key()).digest for each in certificates}
 
 
 def _read_entry(secret: Any, name: str) -> bytes:

@@ -25,7 +25,9 @@ import json, pathlib, sys
 namespace, verb, *rest = sys.argv[1:]
 assert namespace == "--namespace=shop"
 folder = pathlib.Path(sys.argv[0]).parent
-if verb == "get" and (file := folder / f"{rest[0]}-{rest[1]}").exists():
+if verb == "get" and rest[0] == "statefulsets,daemonsets":
+    print(json.dumps({"items": [json.loads(file.read_text()) for file in folder.glob("statefulset-*")]}))
+elif verb == "get" and (file := folder / f"{rest[0]}-{rest[1]}").exists():
     print(file.read_text())
 elif verb in ("create", "replace"):
     given = json.load(sys.stdin)
@@ -116,3 +118,12 @@ def test_the_secret_of_another_release_is_never_overwritten(objects: Path, has_l
     CliRunner().invoke(root, ["token", "new", "--kubernetes=shop/staging", "--role=read", "--name=web", "--secret=own"])
     assert read_secret(objects, "own") != read_secret(objects, "web-gossip") == before
     assert create_token("shop/nodes", "web").exit_code == 0
+
+
+@pytest.mark.parametrize(("key", "code"), [(KEY, 0), (cluster_key.new_key(), 2)], ids=["own CA", "another CA"])
+def test_an_unlabelled_secret_is_reused_after_its_token_was_revoked(objects: Path, key: str, code: int) -> None:
+    authority = cluster_key.Authority(cluster_key.parse_keys(key)[0]).pem
+    data = {"token": base64.b64encode(b"revoked").decode(), "ca.crt": base64.b64encode(authority).decode()}
+    (objects / "secret-web-gossip").write_text(json.dumps({"metadata": {"name": "web-gossip"}, "data": data}))
+    assert create_token("shop/nodes", "web").exit_code == code
+    assert (read_secret(objects, "web-gossip")["token"] == "revoked") == bool(code)  # noqa: S105 - no secret
