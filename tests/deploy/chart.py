@@ -512,3 +512,14 @@ def test_backups_take_a_claim_a_time_zone_and_annotations_and_alert_on_a_failed_
         assert pod["metadata"]["annotations"] == {"mesh": "off"}
         assert pod["spec"]["volumes"][0]["persistentVolumeClaim"] == {"claimName": "mine"}
     assert 'cronjob="shop-gossip-grpc-backup"' in found["PrometheusRule"]["groups"][0]["rules"][-1]["expr"]
+
+
+@pytest.mark.parametrize(
+    ("backup", "is_daily"),
+    [({}, False), ({"enabled": True}, True), ({"enabled": True, "schedule": "0 3 * * 0"}, False)],
+)
+def test_only_a_release_with_daily_backups_is_alerted_after_a_day(backup: dict[str, Any], is_daily: bool) -> None:
+    text = helm("template", "shop", str(CHART), values={"backup": backup, "monitoring": {"alerts": True}})
+    assert ("gossip_last_backup_timestamp_seconds" in text) == is_daily
+    in_file = (CHART / "files/alerts.yaml").read_text().count("- alert:")
+    assert text.count("- alert:") == in_file - (not is_daily) + bool(backup)

@@ -1,4 +1,4 @@
-"""The commands of the backup CronJobs, without Kubernetes: only a scheduled Job replaces a weekday's file."""
+"""The commands of the backup CronJobs, without Kubernetes: only a scheduled Job discards a scheduled backup."""
 
 import os
 import subprocess
@@ -10,6 +10,7 @@ import pytest
 import yaml
 
 from gossip_grpc import BlockingNode
+from gossip_grpc.storage import copies
 from tests.support.nodes import config
 from tests.support.releases import ROOT
 
@@ -26,18 +27,22 @@ def read_command(source):
 @pytest.mark.parametrize("source", ["chart", "manifest"])
 def test_a_backup_on_demand_keeps_the_scheduled_one(source, tmp_path):
     def run_job(name):
-        """For the files that a Job has written, return whether they are named after a weekday."""
-        node.kv.put("job", name)
+        """Return the Job that has written each file, by the part of its name that follows the weekday."""
+        node.kv.put(f"job/{len(jobs)}", "x")
+        jobs.append(name)
         variables = {"JOB_NAME": name, "GOSSIP_ADDRESS": node.client_address, "TZ": noon, "LC_ALL": "C"}
         variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
         subprocess.check_call([word.replace("/backups", str(tmp_path)) for word in read_command(source)], env=variables)
-        return {file.name.endswith("day.db") for file in tmp_path.iterdir() if name.encode() in file.read_bytes()}
+        return {
+            file.name.partition("day")[2]: jobs[len(list(copies.read_stored_records(file, "job/"))) - 1]
+            for file in tmp_path.iterdir()
+        }
 
     noon = f"UTC{time.gmtime().tm_hour - 12}"  # so that the weekday does not change meanwhile
-    (old := tmp_path / "manual-20200101-000000.db").touch()
-    os.utime(old, (0, 0))
+    jobs, scheduled = [], [f"shop-backup-{int(time.time() // 60) + minutes}" for minutes in (0, 1)]
     with BlockingNode(config()) as node:
-        assert True in run_job("the-first-one")
-        assert run_job(f"shop-backup-{int(time.time() // 60)}") == {True}
-        assert run_job("backup-now") == run_job(time.strftime("shop-backup-%Y%m%d")) == {False}
-    assert old.exists() == (source == "manifest")
+        for name in "the-first-one", scheduled[0]:
+            assert run_job(name) == {".db": name}
+        for name in "backup-now", time.strftime("shop-backup-%Y%m%d"):
+            assert run_job(name) == {".db": name, "-earlier.db": scheduled[0]}
+        assert run_job(scheduled[1]) == {".db": scheduled[1]}

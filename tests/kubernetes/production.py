@@ -144,7 +144,7 @@ def back_up() -> None:
     create, wait, delete = list_commands("Backups")
     shell(create)
     shell(wait)
-    assert re.search(r"bytes written to /backups/manual-[-\d]+\.db", kubectl("logs", "job/backup-now"))
+    assert re.search(r"to /backups/\w+day\.db", kubectl("logs", "job/backup-now"))
     shell(delete)
 
 
@@ -159,7 +159,7 @@ def copy_backup_out() -> None:
     ask(FIRST, "kv", "delete", "--prefix", "flags/", "--yes")
     back_up()
     for command in (*list_commands("Copying a backup out"), *list_commands("Loading keys from a backup")):
-        shell(command.replace("/Monday", time.strftime("/%A", time.gmtime())))
+        shell(command.replace("/Monday", time.strftime("/%A-earlier", time.gmtime())))
     wait_until(lambda: "flags/late" in ask(FIRST, "kv", "list", "flags/"))
     wait_for_banner("sale")
 

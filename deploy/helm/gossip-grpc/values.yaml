@@ -61,7 +61,8 @@ persistence:
   storageClass: ""
 
 # A CronJob that writes backups to the volume NAME-backups. The files are named after the weekday, such as Monday.db, so each
-# is replaced after a week. A Job that you start yourself writes manual-DATE-TIME.db. The volume is kept after `helm uninstall`.
+# is replaced after a week. A Job that you start yourself keeps the scheduled file as Monday-earlier.db. The volume is kept
+# after `helm uninstall`.
 backup:
   enabled: false
   # In cron syntax.

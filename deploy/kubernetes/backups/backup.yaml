@@ -25,14 +25,17 @@ spec:
           containers:
             - name: keep
               image: busybox
-              # A Job that you start yourself must not replace last night's file, so it writes manual.db.
+              # A Job that you start yourself keeps last night's file, as Monday-earlier.db.
               command:
                 - sh
                 - -c
                 - |
-                  file=/backups/$(date +%A).db
-                  case $JOB_NAME in *-29??????|*-[3-9]???????) ;; *) [ ! -e "$file" ] || file=/backups/manual.db ;; esac
-                  mv /backups/new.db "$file"
+                  day=/backups/$(date +%A)
+                  case $JOB_NAME in
+                    *-29??????|*-[3-9]???????) rm -f "$day-earlier.db" ;;
+                    *) [ ! -e "$day.db" ] || [ -e "$day-earlier.db" ] || mv "$day.db" "$day-earlier.db" || exit ;;
+                  esac
+                  mv /backups/new.db "$day.db"
               # The name of a scheduled Job ends with its time, in minutes since 1970.
               env: [{name: JOB_NAME, valueFrom: {fieldRef: {fieldPath: "metadata.labels['batch.kubernetes.io/job-name']"}}}]
               securityContext: *restricted

@@ -225,16 +225,6 @@ groups:
         annotations:
           summary: "the history of {{ $labels.node_id }} ({{ $labels.instance }}) is failing, or has dropped versions"
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossiphistoryfailing
-      - alert: GossipBackupMissing
-        # A node forgets its last backup when it restarts, and a new cluster has a day for its first one.
-        expr: >-
-          time() - max by (namespace, job) (max_over_time(gossip_last_backup_timestamp_seconds[26h])) > 26 * 3600
-          and count by (namespace, job) (gossip_last_backup_timestamp_seconds offset 26h)
-        for: 5m
-        labels: {severity: warning}
-        annotations:
-          summary: "no node of the job {{ $labels.job }} has been backed up for 26 hours"
-          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipbackupmissing
       - alert: GossipClocksDiffer
         # All monitors of a member report its skew. If only one does, its own clock is wrong.
         expr: >-
@@ -264,3 +254,14 @@ groups:
           * on (job, instance) group_left (node_id) gossip_node_info < 86400
         labels: {severity: critical}
         annotations: *expiry
+      - alert: GossipBackupMissing
+        # Remove this rule if you take no daily backups. It is the last one, so that the chart can cut it off.
+        # A node forgets its last backup when it restarts, and a new cluster has a day for its first one.
+        expr: >-
+          time() - max by (namespace, job) (max_over_time(gossip_last_backup_timestamp_seconds[26h])) > 26 * 3600
+          and count by (namespace, job) (gossip_last_backup_timestamp_seconds offset 26h)
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "no node of the job {{ $labels.job }} has been backed up for 26 hours"
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipbackupmissing

@@ -1,7 +1,6 @@
 """The command of the backup CronJob. The image has no shell, and may be older than the chart."""
 
 import os
-import shutil
 import subprocess
 import sys
 import time
@@ -13,14 +12,21 @@ folder, now = Path("/backups"), time.time()
 # Kubernetes ends the name of a scheduled Job with its time, in minutes since 1970.
 suffix = os.environ.get("JOB_NAME", "").rpartition("-backup-")[2]
 is_scheduled = suffix.isdecimal() and abs(now - 60 * int(suffix)) < 52 * WEEK
-weekday = folder / time.strftime("%A.db")
-file = weekday if is_scheduled else folder / time.strftime("manual-%Y%m%d-%H%M%S.db")
+latest = folder / time.strftime("%A.db")
+earlier, new = latest.with_stem(f"{latest.stem}-earlier"), folder / f".{latest.name}.{os.urandom(4).hex()}"
+# Scripts expect a backup on demand under the weekday's name too, so the scheduled one moves aside.
+must_keep = not is_scheduled and latest.exists() and not earlier.exists()
 
 # With --force, the command also rejects a node that has never synced. The file appears only when it is complete.
-if code := subprocess.call(["gossip-grpc", "backup", "--force", file]):
+if code := subprocess.call(["gossip-grpc", "backup", "--force", new if must_keep else latest]):
     sys.exit(code)
-if not weekday.exists():
-    Path(shutil.copy(file, folder / f".{file.name}.copy")).replace(weekday)
-for old in (*folder.glob("manual-????????-??????.db"), *folder.glob(".*.db.*")):  # the latter are from killed Jobs
-    if old.stat().st_mtime < now - WEEK:
-        old.unlink()
+if must_keep:
+    if not earlier.exists():  # another Job may have been faster
+        latest.rename(earlier)
+    new.replace(latest)
+    sys.stdout.write(f"renamed to {latest}; the file that had this name is now {earlier}\n")
+elif is_scheduled:
+    earlier.unlink(missing_ok=True)
+for unfinished in folder.glob(".*.db.*"):  # from killed Jobs
+    if unfinished.stat().st_mtime < now - WEEK:
+        unfinished.unlink()

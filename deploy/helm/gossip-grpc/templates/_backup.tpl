@@ -1,4 +1,4 @@
-{{- /* Backups are another instance, so that no selector of the nodes matches their pods, or deletes their volume. */ -}}
+{{- /* Backups have their own instance label, so that the nodes' selector matches neither the backup pods nor their volume. */ -}}
 {{- define "gossip-grpc.backupSelector" -}}
 app.kubernetes.io/name: {{ .Chart.Name }}
 app.kubernetes.io/instance: {{ .Release.Name }}-backup

@@ -1,7 +1,7 @@
 {{- define "gossip-grpc.name" -}}
 {{- $part := .Values.nameOverride | default .Chart.Name }}
 {{- $whole := contains $part .Release.Name | ternary .Release.Name (printf "%s-%s" .Release.Name $part) }}
-{{- /* A label has at most 63 characters, and Kubernetes labels a StatefulSet's pods with this name and a hash of 10. */ -}}
+{{- /* A label has at most 63 characters, and Kubernetes labels a StatefulSet's pods with this name and a hash of 10 characters. */ -}}
 {{- .Values.fullnameOverride | default $whole | trunc 45 | trimSuffix "-" }}
 {{- end }}
 

@@ -105,7 +105,7 @@ spec:
           {{- if kindIs "map" $value }}
           {{- $pairs := list }}
           {{- range $tag, $text := $value }}{{ $pairs = append $pairs (printf "%s=%s" $tag (include "gossip-grpc.text" $text)) }}{{ end }}
-          {{- if contains "," (join "" $pairs) }}{{- /* In a list, the comma would begin another tag. */}}
+          {{- if contains "," (join "" $pairs) }}{{- /* A tag that contains a comma would be split in a comma-separated list. */}}
           {{- $texts := dict }}
           {{- range $tag, $text := $value }}{{ $_ := set $texts $tag (include "gossip-grpc.text" $text) }}{{ end }}
           value: {{ toJson $texts | quote }}

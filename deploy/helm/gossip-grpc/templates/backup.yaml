@@ -42,12 +42,13 @@ spec:
       activeDeadlineSeconds: 10800
       template: {{- include "gossip-grpc.backupPod" (list . (.Files.Get "files/backup.py")) | trim | nindent 8 }}
 ---
+# This Job mounts the backup volume once, so that the installation can finish.
 # Most storage classes create a volume only for its first pod, and `helm install --wait` waits for every volume.
 {{- $pod := include "gossip-grpc.backupPod" (list . "import tempfile; tempfile.TemporaryFile(dir='/backups')") | trim }}
 apiVersion: batch/v1
 kind: Job
 metadata:
-  {{- /* A Job's pod cannot be changed, so another pod needs another name. */}}
+  {{- /* A Job's pod template is immutable, so the name has its hash, and an upgrade creates a new Job. */}}
   name: {{ $name }}-volume-{{ sha256sum $pod | trunc 8 }}
   labels: {{- $labels | nindent 4 }}
 spec:

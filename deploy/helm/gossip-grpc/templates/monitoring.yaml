@@ -23,7 +23,12 @@ spec:
   {{- /* The rules select jobs whose name contains "gossip", which a truncated release name may not. */}}
   {{- $job := printf "job=\"%s/%s\"" .Release.Namespace (include "gossip-grpc.name" .) }}
   {{- $runbook := "https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md" }}
-  {{- .Files.Get "files/alerts.yaml" | replace "job=~\".*gossip.*\"" $job | replace $runbook (.Values.monitoring.runbookUrl | default $runbook) | nindent 2 }}
+  {{- $rules := .Files.Get "files/alerts.yaml" }}
+  {{- /* The last rule expects a backup every day, so it would fire without backups, or with a weekly schedule. */}}
+  {{- if not (and (.Values.backup).enabled (regexMatch `( +[*?]){3} *$|^@(daily|midnight|hourly)$` ((.Values.backup).schedule | default "@daily"))) }}
+  {{- $rules = splitList "      - alert: GossipBackupMissing" $rules | first }}
+  {{- end }}
+  {{- $rules | replace "job=~\".*gossip.*\"" $job | replace $runbook (.Values.monitoring.runbookUrl | default $runbook) | nindent 2 }}
   {{- if (.Values.backup).enabled }}
         # A node cannot tell whether a backup that it has sent was stored. This rule needs kube-state-metrics.
         {{- $cronJob := printf "{namespace=%q, cronjob=\"%s-backup\"}" .Release.Namespace (include "gossip-grpc.name" .) }}

@@ -20,7 +20,7 @@ spec:
     - {{ include "gossip-grpc.name" . }}.{{ .Release.Namespace }}.svc
     {{- range $number := until (int (add .Values.replicas 10)) }}
     - {{ include "gossip-grpc.name" $ }}-{{ $number }}.{{ include "gossip-grpc.certificateName" $ }}
-    {{- /* Rate limiters dial single pods. */}}
+    {{- /* Rate limiters connect to individual pods, so the certificate must cover each pod's DNS name. */}}
     {{- $pod := printf "%[1]s-%[2]d.%[1]s-peers" (include "gossip-grpc.name" $) $number }}
     - {{ $pod }}
     - {{ $pod }}.{{ $.Release.Namespace }}.svc
