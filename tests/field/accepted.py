@@ -1,4 +1,4 @@
-"""Differences from an earlier release that are intended. docs/upgrades.md describes each to users."""
+"""Differences from an earlier release that are intended. CHANGELOG.md describes each to users."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""The intended differences from each release. Each needs a row in docs/upgrades.md."""
+"""The intended differences from each release. Each needs a row in the upgrade notes of CHANGELOG.md."""
 
 ACCEPTED = {
     "8f8bbfe9": {

@@ -11,7 +11,7 @@ from tests.compatibility.differential.compare import describe_differences, find_
 from tests.compatibility.differential.fields import METHODS, is_between_nodes, list_possible_fields
 from tests.support.releases import LAST, RELEASES, ROOT
 
-HOW_TO_ACCEPT = "If a difference is intended, add it to docs/upgrades.md and to differential/accepted.py."
+HOW_TO_ACCEPT = "If a difference is intended, add it to CHANGELOG.md and to differential/accepted.py."
 
 
 def test_the_scripts_name_every_rpc_and_request_field():

@@ -47,7 +47,7 @@ OUTPUTS = {
 }
 
 WRONG_RESULTS = {}
-"""The programs for which a release may give a wrong result. docs/upgrades.md lists the corrections."""
+"""The programs for which a release may give a wrong result. CHANGELOG.md lists the corrections."""
 
 
 @pytest.fixture(scope="module", params=["current", pytest.param(LAST, marks=pytest.mark.soak)])
