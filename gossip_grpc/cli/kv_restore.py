@@ -203,16 +203,14 @@ def _restore_key(
 ) -> None:
     with settings.client() as client:
         version = _find_previous_value(client, key) if wanted is None else find_version(client, key, wanted)
-        is_expiring = with_expiry and version.expires_at is not None
-        if is_expiring:
-            now = undo.read_node_time(client.kv.history(key, all_nodes=True, limit=1))
-            if (version.expires_at or inf) <= now:
-                fail(f"this version has expired at {format_time(version.expires_at)}", code=EXIT_NOT_FOUND)
-        elif version.expires_at is not None:
+        now = undo.read_node_time(client.kv.history(key, all_nodes=True, limit=1)) if with_expiry else 0
+        if with_expiry and (version.expires_at or inf) <= now:
+            fail(f"this version expired at {format_time(version.expires_at)}", code=EXIT_NOT_FOUND)
+        if version.expires_at is not None and not with_expiry:
             warn("this version had a TTL, but the restored value has none. Pass --with-expiry to keep its expiry time")
         if dry_run:
             warn_if_unwritable(client, [key])
-        elif is_expiring:
+        elif with_expiry and version.expires_at is not None:
             undo.write_versions(client, {key: version}, {}, durability, now)
         else:
             client.kv.restore(version, durability=durability)
