@@ -168,7 +168,7 @@ async def test_a_put_moves_a_client_if_it_overrides_all_writes_that_the_other_no
 async def test_a_client_does_not_move_while_a_call_is_under_way(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.02)
+    shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.02)
     monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses, arrived, released = free_ports(2), asyncio.Event(), asyncio.Event()
 

@@ -29,6 +29,7 @@ from tests.support import processes
 from tests.support.nodes import agree, cluster, config, read_into, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 
 @pytest.fixture(params=[Client, AsyncClient])
@@ -38,13 +39,13 @@ def kind(request: pytest.FixtureRequest) -> type:
 
 @pytest.fixture(autouse=True)
 def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 0.05)
-    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
-    monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", 0.5)
-    monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(0.1, 16.0))
-    monkeypatch.setattr(heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
-    monkeypatch.setattr(heartbeats, "MIN_TOLERATED_DELAY", DEADLINE)  # a busy machine must not cause a move
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", DEADLINE)
+    shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.05)
+    shorten(monkeypatch, node_choice, "PARTITION_CONFIRMATION", 0.02)
+    shorten(monkeypatch, stream_moves, "OVERLAP_PERIOD", 0.5)
+    shorten(monkeypatch, pool, "CONNECT_TIMEOUTS", Backoff(0.1, 16.0))
+    shorten(monkeypatch, heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
+    shorten(monkeypatch, heartbeats, "MIN_TOLERATED_DELAY", DEADLINE)  # a busy machine must not cause a move
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", DEADLINE)
 
 
 def client_of(kind: type, address: str | list[str], **options: Any) -> Any:
@@ -98,7 +99,7 @@ async def test_a_session_keeps_a_client_at_an_isolated_node_until_a_put_override
 
 
 async def test_a_waiting_read_and_a_mirror_leave_a_hung_node(kind, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     async with (
         cluster(2) as (hung, other),
         balance(hung) as service,
@@ -117,7 +118,7 @@ async def test_a_waiting_read_and_a_mirror_leave_a_hung_node(kind, monkeypatch, 
 
 
 async def test_a_search_continues_after_the_connection_to_the_hung_node_has_failed(kind, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 1.0)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 1.0)
     monkeypatch.setattr(pool, "CONNECT_TIMEOUTS", Backoff(DEADLINE, DEADLINE))
     async with (
         cluster(2) as (hung, other),
@@ -136,7 +137,7 @@ async def test_a_search_continues_after_the_connection_to_the_hung_node_has_fail
 
 
 async def test_a_search_closes_its_failed_candidates(kind, monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     monkeypatch.setattr(node_choice, "DIAL_STAGGER", DEADLINE)
     monkeypatch.setattr(chooser, "SEARCH_DOUBLINGS", 0)
     candidates, open_connection = [], pool.ConnectionPool.open_connection
@@ -190,7 +191,7 @@ def test_a_dropped_candidate_that_recovers_is_not_chosen() -> None:
 
 
 async def test_the_connection_to_a_hung_node_backs_off_while_the_search_continues(kind, monkeypatch, caplog) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     monkeypatch.setattr(chooser, "SEARCH_DOUBLINGS", 16)
     monkeypatch.setattr(loop_pool, "IDLE_TIMEOUT", 0.0)  # the retrying stream alone must keep the monitor at work
     async with (
@@ -213,7 +214,7 @@ async def test_the_connection_to_a_hung_node_backs_off_while_the_search_continue
 
 
 async def test_a_search_knows_that_a_slow_candidate_is_established(kind, monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     searches, choose_action = [], node_choice.choose_action
 
     def record_search(situation: Any, now: float) -> Any:
@@ -239,7 +240,7 @@ async def test_a_search_knows_that_a_slow_candidate_is_established(kind, monkeyp
 
 
 async def test_the_monitor_sleeps_while_a_registration_overlaps(kind, monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 2 * DEADLINE)
     monkeypatch.setattr(stream_moves, "MOVE_POLL_INTERVAL", 0.001)
     read_in_background = {one: one.read_in_background for one in (BlockingPool, loop_pool.LoopPool)}
@@ -288,7 +289,7 @@ async def test_a_client_leaves_a_node_whose_disk_has_a_problem(kind, monkeypatch
 
 
 async def test_a_busy_event_loop_is_not_taken_for_a_silent_node(monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.1)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.1)
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", DEADLINE)
     monkeypatch.setattr(chooser, "LAG_FACTOR", 1e12)  # any turn of the loop counts as slow
     async with (
@@ -342,7 +343,7 @@ async def test_a_client_without_a_monitor_redials_after_a_timeout(kind) -> None:
         await client.status()
         service.frozen = {nodes[0]}
         with pytest.raises(DeadlineError):
-            await client.status(timeout=0.2)
+            await client.status(timeout=2 * pool.CONNECT_TIMEOUTS.delay(0))
         assert (await client.status(timeout=10)).node_id == "n1"  # before gRPC's keepalive would end the connection
 
 
@@ -401,7 +402,7 @@ async def test_a_planned_move_loses_neither_an_instance_nor_an_answer(kind, monk
 
 
 async def test_an_instance_stays_if_its_old_connection_fails_during_a_move(kind, monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 1.0)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 1.0)
     monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", DEADLINE)
     monkeypatch.setattr(failover.Targets, "reserve_slot", lambda *_: 0.3)  # the stream is slow to resume
     async with (
@@ -423,7 +424,7 @@ async def test_an_instance_stays_if_its_old_connection_fails_during_a_move(kind,
 
 @pytest.mark.parametrize("failure", ["rejects", "hangs", "drops"])
 async def test_a_registration_stays_at_its_old_node_until_another_one_holds_it(kind, failure, monkeypatch) -> None:
-    monkeypatch.setattr(stream_moves, "DUPLICATE_RETRY_INTERVAL", 0.05)
+    shorten(monkeypatch, stream_moves, "DUPLICATE_RETRY_INTERVAL", 0.05)
     monkeypatch.setattr(stream_moves, "URGENT_MOVE_TIMEOUT", 0.0)
     attempts, is_repaired = [], asyncio.Event()
     read_in_background = {one: one.read_in_background for one in (BlockingPool, loop_pool.LoopPool)}
@@ -457,7 +458,7 @@ async def test_a_registration_stays_at_its_old_node_until_another_one_holds_it(k
 
 @pytest.mark.parametrize("callers", [1, 3])
 async def test_calls_leave_a_hung_node_while_a_registration_stays_there(kind, callers, monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.3)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.3)
     monkeypatch.setattr(stream_moves, "OVERLAP_PERIOD", 2 * DEADLINE)
     async with (
         cluster(2) as (hung, other),
@@ -541,7 +542,7 @@ async def test_calls_outlast_slow_handshakes_and_leave_no_write_in_doubt(kind, m
 
 
 async def test_a_call_that_times_out_keeps_a_watched_connection(kind, monkeypatch) -> None:
-    monkeypatch.setattr(heartbeats, "MAX_TOLERATED_DELAY", 0.1)
+    shorten(monkeypatch, heartbeats, "MAX_TOLERATED_DELAY", 0.1)
     monkeypatch.setattr(node_choice, "MIN_BACKOFF", DEADLINE)  # the monitor does not search
     async with (
         Node(config()) as node,
@@ -570,7 +571,8 @@ async def test_a_client_that_was_not_closed_stops_watching_its_node(kind) -> Non
         client = client_of(kind, node.client_address)
         while not count_clients(node):
             await client.status()
+            await asyncio.sleep(0.02)
         del client
         while count_clients(node):
             gc.collect()
-            await asyncio.sleep(0.2)
+            await asyncio.sleep(4 * node_choice.CHECK_INTERVAL)

@@ -44,7 +44,7 @@ def heal(*nodes):
 
 @pytest.fixture(autouse=True)
 def _short_handover(monkeypatch):
-    monkeypatch.setattr(leaving, "LEAVE_TIMEOUT", 1.0)
+    shorten(monkeypatch, leaving, "LEAVE_TIMEOUT", 1.0)
 
 
 async def test_a_copy_is_on_the_disk_of_a_member_that_has_one(tmp_path):

@@ -198,7 +198,7 @@ async def test_both_listeners_allow_a_ping_per_second_with_or_without_an_open_ca
 
 
 async def test_a_partitioned_watcher_releases_its_slot(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(listeners, "KEEPALIVE_TIME", 0.2)
+    shorten(monkeypatch, listeners, "KEEPALIVE_TIME", 0.2)
     shorten(monkeypatch, listeners, "KEEPALIVE_TIMEOUT", 0.2)
     async with (
         Node(config(max_watchers=1)) as node,

@@ -23,7 +23,8 @@ async def write_for_ever(node: Node) -> None:
             await node.kv.put(key, "v")
         await node.set.add("s", key)
         await node.set.remove("s", f"{rng.randrange(KEYS):05}{rng.choice('abc')}")
-        await asyncio.sleep(0)
+        # Virtual time hardly passes in a busy loop, so a page would take thousands of writes.
+        await asyncio.sleep(0.001 if IS_VIRTUAL and rng.random() < 0.1 else 0)
 
 
 @pytest.mark.parametrize("page_size", [7, 200, 10_000])

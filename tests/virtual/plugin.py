@@ -3,6 +3,7 @@
 import gc
 import itertools
 import os
+import platform
 import shlex
 import ssl  # noqa: F401  its sockets must derive from the native class
 import sys
@@ -23,6 +24,7 @@ WIND_DOWN_SECONDS = 30.0
 assert "gossip_grpc" not in sys.modules, "start the tests with `python -m tests.virtual`"
 os.environ["GRPC_POLL_STRATEGY"] = "poll"  # otherwise the package starts a native thread, which watches this choice
 tempfile.TemporaryDirectory().cleanup()  # seeds the names of temporary files, which parallel tests must not share
+platform.platform()  # starts a process at its first call, which would fail whichever test makes that call
 for part in (runtime, sockets, rpc, randomness):
     part.install()
 
