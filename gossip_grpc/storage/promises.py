@@ -7,6 +7,10 @@
 | `held_records` | the records of that group. They may be large, so only a change rewrites them | 0.10.0 |
 
 The first two also have the running time of their commit. If an older release has run since, the row is outdated.
+
+A rollback to 0.9.0 loses the held records, which may be an acknowledged write. So while there are any, older releases
+read the next generation from the disk (`Head.generation_offset`). A vote belongs to one generation, so no majority then
+relies on this voter until it has caught up.
 """
 
 from __future__ import annotations
@@ -30,6 +34,7 @@ def add_promise(head: Head, promise: Promise) -> Head:
     return head._replace(
         promise="" if granted == _NO_PROMISE[:4] else _encode([time, *granted]),
         held=_encode([time, *held]) if any(held) else "",
+        holding_milliseconds=time if promise.held.records else 0,
     )
 
 

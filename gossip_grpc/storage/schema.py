@@ -145,6 +145,7 @@ class Head(NamedTuple):
         voters_milliseconds: the running time at which the stored voters were last current (voters.py); 0 for never.
         promise: the node's promise for `strict_conditions` (promises.py); empty without the setting.
         held: the parts of that promise that release 0.9.0 does not know.
+        holding_milliseconds: the running time of the commit if the node held records then; otherwise 0.
     """
 
     cluster: str
@@ -161,6 +162,12 @@ class Head(NamedTuple):
     voters_milliseconds: int = 0
     promise: str = ""
     held: str = ""
+    holding_milliseconds: int = 0
+
+    @property
+    def generation_offset(self) -> int:
+        """What the row `generation` adds, so that a rollback which drops held records starts anew (promises.py)."""
+        return int(0 < self.holding_milliseconds == self.running_milliseconds)
 
 
 def create_tables(connection: sqlite3.Connection, head: Head) -> None:
@@ -290,6 +297,7 @@ MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {
 
 
 def write_head(connection: sqlite3.Connection, head: Head) -> None:
+    head = head._replace(generation=head.generation + head.generation_offset)
     # One statement, because the writer thread waits for the GIL after each.
     rows = ", ".join(f"('{name}', ?)" for name in Head._fields)
     values = [value if isinstance(value, str) else pack(value) for value in head]
@@ -329,7 +337,10 @@ def read_head(connection: sqlite3.Connection) -> Head:
         facts[name] = value if isinstance(value, str) else unpack(value)
     head = Head(**facts)
     return head._replace(
-        closed=bool(head.closed), restored=bool(head.restored), needs_protocol_6=bool(head.needs_protocol_6)
+        generation=head.generation - head.generation_offset,
+        closed=bool(head.closed),
+        restored=bool(head.restored),
+        needs_protocol_6=bool(head.needs_protocol_6),
     )
 
 

@@ -12,7 +12,7 @@ from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing,
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record
 from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.storage.promises import add_promise, read_promise, write_held_records
-from gossip_grpc.storage.schema import Head
+from gossip_grpc.storage.schema import Head, create_tables, read_head
 from gossip_grpc.wire.promises import decode_vote, decode_vote_request, encode_vote, encode_vote_request
 from tests.support.nodes import agree, config, until, wait_until
 from tests.support.processes import DEADLINE
@@ -102,6 +102,17 @@ def test_a_stored_promise_has_its_group_unless_it_is_a_backup_or_0_9_has_run_sin
         for damage in {"promise": "[7]"}, {"held": "{"}:
             with pytest.raises(ValueError, match=r"meta\.promise"):
                 read_promise(database, head._replace(**damage))
+
+
+@pytest.mark.parametrize(("held", "generation"), [(GROUP, 6), (Group(GROUP.position), 5)], ids=["held", "stored"])
+def test_a_rollback_that_drops_held_records_begins_a_generation_without_a_vote(held, generation):
+    head = add_promise(Head("default", "a", 5, running_milliseconds=7), PROMISE._replace(held=held))
+    with closing(sqlite3.connect(":memory:")) as database:
+        create_tables(database, head)
+        assert read_head(database) == head
+        assert database.execute("SELECT value FROM meta WHERE name = 'generation'").fetchone() == (generation,)
+        database.execute("UPDATE meta SET value = 8 WHERE name = 'running_milliseconds'")  # 0.9.0 commits
+        assert read_head(database).generation == generation
 
 
 def test_requests_and_votes_keep_their_fields_on_the_wire():
