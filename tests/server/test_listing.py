@@ -10,6 +10,7 @@ import pytest
 from gossip_grpc.client import AsyncClient
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.server import running_node
+from tests.support.timing import IS_VIRTUAL
 
 KEYS = 600
 
