@@ -120,9 +120,9 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 	}
 	isPinned := false
 	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok {
-		wait, finishWait := c.ownWrites.startWait(wait)
+		wait = c.ownWrites.completeWait(wait)
 		request, isPinned = wait, wait.GetSession() == nil && c.hasSeveralNodes() // it concerns what one node holds
-		defer func() { finishWait(err) }()
+		defer func() { c.ownWrites.recordWait(err) }()
 	}
 	for failures := 1; ; failures++ {
 		if err := c.throttle.admit(ctx, !isLimiter); err != nil {
@@ -143,7 +143,7 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		cancel()
 		if c.throttle.recordResult(err); err == nil {
 			if !isLimiter && isProvable(method, rule) {
-				c.ownWrites.add(request, response)
+				c.ownWrites.add(response)
 			}
 			return nil
 		}

@@ -15,11 +15,11 @@ the program adds no retries. The responses are:
     counter KEY -> VALUE                 nest KEY                       proceed KEY
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
-    keys PREFIX -> KEY=[VALUE]           sell KEY put|upload|receipt -> written, REASON|confirmed, ...
+    keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload -> written, REASON|confirmed, ...
 
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
 The last five verbs are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits for a copy.
-With `receipt`, it reads the key before that wait.
+With a receipt, it reads the key before that wait.
 """
 
 import asyncio

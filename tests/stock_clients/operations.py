@@ -182,31 +182,59 @@ async def test_mirrors_work_at_a_branch_that_has_restarted_offline(start_node, c
         await expect_last(mirrors, "stale", "tea=4")
 
 
-async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(start_node, connect):
+@pytest.fixture
+async def lone_node(start_node):
+    """A node's address, and a function that replaces that node with an empty cluster."""
     alone = await start_node("a", "--client-listen", address := free_ports(1)[0])
+
+    async def lose_writes(programs):
+        await alone.close()
+        empty = await start_node("a", "--client-listen", address)
+        await agree([empty, await start_node("b", "--join", empty.peer_address)], members=2)
+        await call_each(programs, "get", "key")
+
+    return address, lose_writes
+
+
+async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node, connect):
+    address, lose_writes = lone_node
     programs = await connect(address)
-    modes = {"first": "put", "proven": "receipt", "second": "put", "streamed": "upload"}
-    sales = {key: open_streams(programs, "sell", key, mode) for key, mode in modes.items()}
+    with_threads = [one for one in programs if one.name in ("python", "java")]  # the others need a receipt
+    callers = {
+        "first": (programs, "put"),
+        "proven": (programs, "receipt-put"),
+        "proven-stream": (programs, "receipt-upload"),
+        "thread": (with_threads, "put"),
+        "thread-stream": (with_threads, "upload"),
+    }
+    sales = {key: open_streams(sellers, "sell", key, mode) for key, (sellers, mode) in callers.items()}
     for streams in sales.values():
         await expect_last(streams, "written")
-    await alone.close()
-    empty = await start_node("a", "--client-listen", address)
-    await agree([empty, await start_node("b", "--join", empty.peer_address)], members=2)
-    await call_each(programs, "get", "key")
+    await lose_writes(programs)
 
     async def expect_outcome(key, outcome, count):
-        await call_each(programs, "proceed", key)
+        await call_each(sales[key], "proceed", key)
         await until(lambda: all(len(items) >= count for items in sales[key].values()))
         found = {one: set(items[1 if count == 3 else 3].words) for one, items in sales[key].items()}
-        assert found == dict.fromkeys(programs, frozenset([outcome])), key
+        assert found == dict.fromkeys(sales[key], frozenset([outcome])), key
 
-    await expect_outcome("first", "SESSION_LOST", 3)
-    await expect_outcome("proven", "SESSION_LOST", 3)
-    await expect_outcome("proven", "confirmed", 4)  # although the writes of other callers are still lost
-    for key in ("second", "streamed"):
+    for key in sales:
         await expect_outcome(key, "SESSION_LOST", 3)
-    for key in ("first", "second", "streamed"):
-        await expect_outcome(key, "confirmed", 4)
+        await expect_outcome(key, "confirmed", 4)  # although the writes of later callers are still lost
+
+
+async def test_a_program_that_repeats_only_its_last_write_counts_once(lone_node, connect):
+    address, lose_writes = lone_node
+    programs = await connect(address)
+    for program in programs:
+        await program.call("put", "note", "never-repeated")
+        await program.call("add", program, 1)
+    await lose_writes(programs)
+    for program in programs:
+        for _ in range(2):
+            assert (await program.attempt("copies", 1)).words[:1] == ["SESSION_LOST"], program
+        assert await program.call("add", program, 1) == ["1"]
+        await program.call("copies", 1)
 
 
 async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_path, monkeypatch):

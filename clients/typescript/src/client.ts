@@ -222,6 +222,8 @@ export class Client {
   /**
    * Waits until other nodes hold the writes of the `receipt`, or else all writes of this client, also those from before a
    * failover. Returns the IDs of those nodes. After the reason `SESSION_LOST`, make the writes again.
+   *
+   * Concurrent callers must each pass a receipt. Without one, only the first of them may learn of a loss.
    */
   async waitForCopies(options: CopiesOptions = {}): Promise<string[]> {
     const { nodes, otherSite, zone } = options;
@@ -263,17 +265,16 @@ export class Client {
     const isWait = lacksSession && method.input.typeName === ClusterServiceWaitForCopiesRequestSchema.typeName;
     const isRead = lacksSession && getOption(method, rule).retry === Retry.READ_ONLY;
     const given = isWait || isRead ? options.receipt?.session : undefined;
-    const ownWait = isWait && !given ? this.#ownWrites.startWait() : undefined;
-    const session = given ?? ownWait?.session;
+    const own = isWait && !given ? this.#ownWrites.session : undefined;
+    const session = given ?? own;
     // Without a session, a wait concerns the writes of one node, which no other node can vouch for.
     const plan = { ...options, deadline, staysAtNode: isWait && !session };
     try {
       const response = await call(this.#connection, method, session ? { ...request, session } : request, plan);
-      this.#ownWrites.onResponse(method, request, response, options.receipt);
-      ownWait?.onConfirmed();
+      this.#ownWrites.onResponse(method, response, options.receipt);
       return response;
     } catch (error) {
-      if (ownWait && error instanceof GossipError && error.metadata.lost) this.#ownWrites.onLost(error.metadata.lost);
+      if (own && error instanceof GossipError && error.metadata.lost) this.#ownWrites.onLost(error.metadata.lost);
       throw error;
     }
   }
@@ -281,7 +282,7 @@ export class Client {
   async #readResponse(method: DescMethod, responses: AsyncIterable<object>, options: CallOptions): Promise<object> {
     let response: object = create(method.output);
     for await (const one of responses) response = one;
-    this.#ownWrites.onResponse(method, {}, response, options.receipt);
+    this.#ownWrites.onResponse(method, response, options.receipt);
     return response;
   }
 

@@ -12,7 +12,6 @@ import { ClusterService } from "gossip-grpc/v1/cluster";
 import { DiscoveryService } from "gossip-grpc/v1/discovery";
 import { KeyValueEventKind, KeyValueService, KeyValueServiceWatchResponseSchema } from "gossip-grpc/v1/kv";
 import { SetService } from "gossip-grpc/v1/set";
-import { OwnWrites } from "../dist/own-writes.js";
 import { Replica } from "../dist/replica.js";
 import { Settings } from "../dist/settings.js";
 
@@ -258,23 +257,6 @@ test("every write fills a receipt", async () => {
     assert.ok(receipt.session, `${write}`);
   }
   await assert.rejects(client.put("receipt", "", { receipt: {} }), /new Receipt/);
-});
-
-test("a lost write that nobody repeats fails the waits for thirty seconds", (t) => {
-  const writes = new OwnWrites();
-  const put = (key, nodeId, sequence) => {
-    const session = { dots: [{ origin: { nodeId, generation: 1n }, sequence }], complete: [] };
-    writes.onResponse(KeyValueService.method.put, { key }, { session });
-  };
-  const listNodes = () => writes.startWait().session.dots.map((dot) => dot.origin.nodeId);
-  put("first", "a", 1n);
-  put("second", "a", 2n);
-  writes.onLost("a/1:1-2");
-  put("first", "b", 1n);
-  assert.deepEqual(listNodes(), ["a", "b"]);
-  const later = Date.now() + 30_000;
-  t.mock.method(Date, "now", () => later);
-  assert.deepEqual(listNodes(), ["b"]);
 });
 
 test("a client that is closed at once opens no socket", async (t) => {

@@ -102,15 +102,15 @@ public class Contract {
   static void sell(GossipClient shared, String key, String mode, Consumer<String> emit) throws InterruptedException {
     gates.put(key, new Semaphore(0));
     for (int round = 0; round < 2; round++) {
-      var client = mode.equals("receipt") ? shared.withReceipt(new Receipt()) : shared;
-      if (mode.equals("upload")) {
+      var client = mode.startsWith("receipt") ? shared.withReceipt(new Receipt()) : shared;
+      if (mode.endsWith("upload")) {
         upload(client, key);
       } else {
         client.put(key, "sale");
       }
       emit.accept("written");
       gates.get(key).acquire();
-      emit.accept((mode.equals("receipt") ? report(() -> client.get(key)) + " " : "") + report(() -> client.waitForCopies(1)));
+      emit.accept((mode.startsWith("receipt") ? report(() -> client.get(key)) + " " : "") + report(() -> client.waitForCopies(1)));
     }
   }
 

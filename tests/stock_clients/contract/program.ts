@@ -50,9 +50,9 @@ const verbs: Record<string, Verb> = {
   },
   async *sell([key, mode], { timeout }) {
     for (const _ of [1, 2]) {
-      const options = { timeout, receipt: mode === "receipt" ? new Receipt() : undefined };
+      const options = { timeout, receipt: mode.startsWith("receipt") ? new Receipt() : undefined };
       const entries = [{ key, value: { kind: { case: "text" as const, value: "sale" } } }];
-      await (mode === "upload" ? client.stub(KeyValueService).putMany([{ entries }]) : client.put(key, "sale", options));
+      await (mode.endsWith("upload") ? client.stub(KeyValueService).putMany([{ entries }], options) : client.put(key, "sale", options));
       yield ["written"];
       await new Promise<void>((resolve) => gates.set(key, resolve));
       const report = (call: Promise<unknown>) => call.then(() => "confirmed", (error) => error.reason);

@@ -153,14 +153,14 @@ func sell(ctx context.Context, client *gossip.Client, key, mode string, emit fun
 		return map[bool]string{true: "confirmed", false: cmp.Or(gossip.Reason(err), "-")}[err == nil]
 	}
 	for range 2 {
-		receipt, err := write(ctx, client, key, mode == "upload")
+		receipt, err := write(ctx, client, key, strings.HasSuffix(mode, "upload"))
 		if err != nil {
 			return err
 		}
 		emit("written")
 		<-gate
 		wait, outcomes := new(gossipv1.ClusterServiceWaitForCopiesRequest), []string(nil)
-		if mode == "receipt" {
+		if strings.HasPrefix(mode, "receipt") {
 			wait.Session, outcomes = gossip.MergeReceipts(receipt), []string{report(client.GetCounter(ctx, key, receipt))}
 		}
 		emit(append(outcomes, report(client.Cluster.WaitForCopies(ctx, wait)))...)

@@ -24,8 +24,7 @@ final class Calls {
   private final Connection connection;
   private final boolean hasSeveralAddresses;
   private final WriteLog clientWrites = new WriteLog();
-  @SuppressWarnings("ThreadLocalUsage") // each client has its own writes
-  private final ThreadLocal<WriteLog> threadWrites = ThreadLocal.withInitial(WriteLog::new);
+  private final LatestWrites latestWrites = new LatestWrites();
 
   Calls(Connection connection, boolean hasSeveralAddresses) {
     this.connection = connection;
@@ -40,7 +39,7 @@ final class Calls {
 
   /** Returns the logs of the calling thread. */
   OwnWrites findWrites(Receipt receipt) {
-    return new OwnWrites(clientWrites, threadWrites.get(), receipt);
+    return new OwnWrites(clientWrites, latestWrites, Thread.currentThread(), receipt);
   }
 
   /** Blocks until the call has succeeded, or cannot succeed before the deadline. */
@@ -75,6 +74,8 @@ final class Calls {
     Q request = given;
     boolean canRepeat = rule == Retry.RETRY_READ_ONLY || rule == Retry.RETRY_IDEMPOTENT || rule == Retry.RETRY_WITH_REQUEST_ID;
     boolean isOwnWait = given instanceof ClusterServiceWaitForCopiesRequest wait && !wait.hasSession();
+    boolean coversClient = isOwnWait && writes.toReadSession().isEmpty();
+    long writesBefore = coversClient ? latestWrites.countWrites() : 0;
     if (rule == Retry.RETRY_WITH_REQUEST_ID) {
       request = (Q) withRequestId((Message) given, options.getDeadline());
     } else if (isOwnWait) {
@@ -85,9 +86,11 @@ final class Calls {
       request = (Q) withSession((Message) given, writes.toReadSession());
     }
     return new RetriedCall<>(connection, method, request, options, context, canRepeat, interceptors).start().whenComplete((response, error) -> {
-      if (error == null) {
-        writes.recordResponse(method, response);
-      } else if (isOwnWait) {
+      if (error == null && coversClient) {
+        latestWrites.recordConfirmation(writesBefore);
+      } else if (error == null) {
+        writes.recordResponse(method, given, response);
+      } else if (coversClient) {
         writes.recordLoss(GossipException.from(error));
       }
     });

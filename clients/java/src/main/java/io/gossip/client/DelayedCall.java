@@ -38,7 +38,7 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
     var recording = new ForwardingClientCallListener.SimpleForwardingClientCallListener<R>(listener) {
       @Override
       public void onMessage(R response) {
-        writes.recordResponse(method, response);
+        writes.recordResponse(method, null, response);
         super.onMessage(response);
       }
     };

@@ -254,8 +254,8 @@ public final class GossipClient implements AutoCloseable {
   /**
    * Waits until {@code nodes} other nodes have all writes that this client has made, also those before a failover.
    *
-   * <p>A timeout has the reason COPIES_MISSING, and undoes nothing. After SESSION_LOST, write the data again. A thread's lost
-   * write fails its waits until then. If a request changes its thread or shares one, use {@link #withReceipt}.
+   * <p>A timeout has the reason COPIES_MISSING, and undoes nothing. After SESSION_LOST, write the data again. Concurrent callers
+   * should each use {@link #withReceipt}. Without a receipt, a loss may be reported to another caller instead.
    */
   public void waitForCopies(int nodes) {
     if (nodes < 1) {

@@ -1,6 +1,8 @@
 package io.gossip.client;
 
 import com.google.protobuf.Message;
+import io.gossip.v1.EventServicePublishRequest;
+import io.gossip.v1.KeyValueServiceApplyRequest;
 import io.gossip.v1.KeyValueServiceApplyResponse;
 import io.gossip.v1.Retry;
 import io.gossip.v1.Session;
@@ -11,14 +13,13 @@ import java.util.regex.Pattern;
 /**
  * The writes that a caller's wait for copies must prove: those of its receipt, or else all of the client.
  *
- * <p>The thread's own log keeps one caller from consuming the report of another's lost write.
- *
  * @param receipt null unless the caller has one
  */
-record OwnWrites(WriteLog ofClient, WriteLog ofThread, Receipt receipt) {
+record OwnWrites(WriteLog ofClient, LatestWrites latest, Thread thread, Receipt receipt) {
   private static final Pattern DATA_METHOD = Pattern.compile("gossip\\.v1\\.(KeyValue|Counter|Set|Event)Service/(?!.*(Window|Hit|Limit)).*");
 
-  void recordResponse(MethodDescriptor<?, ?> method, Object response) {
+  /** The request is null for a stream. */
+  void recordResponse(MethodDescriptor<?, ?> method, Object request, Object response) {
     if (!(response instanceof Message message) || Calls.findRule(method) == Retry.RETRY_READ_ONLY
         || !DATA_METHOD.matcher(method.getFullMethodName()).matches()
         || (response instanceof KeyValueServiceApplyResponse applied && applied.hasConflict())) {
@@ -27,16 +28,28 @@ record OwnWrites(WriteLog ofClient, WriteLog ofThread, Receipt receipt) {
     var field = message.getDescriptorForType().findFieldByName("session");
     if (field != null && message.getField(field) instanceof Session session) {
       ofClient.merge(session);
-      ofThread.merge(session);
+      latest.recordWrite(thread, findSubject(request), session);
       if (receipt != null) {
         receipt.add(session);
       }
     }
   }
 
+  private static String findSubject(Object request) {
+    if (request instanceof KeyValueServiceApplyRequest batch && batch.getPutsCount() > 0) {
+      return batch.getPuts(0).getKey();
+    } else if (request instanceof Message message) {
+      var field = message.getDescriptorForType().findFieldByName(request instanceof EventServicePublishRequest ? "topic" : "key");
+      return field == null ? "" : (String) message.getField(field);
+    }
+    return "";
+  }
+
   void recordLoss(GossipException error) {
-    ofClient.recordLoss(error);
-    ofThread.recordLoss(error);
+    if (error.reason().equals("SESSION_LOST")) {
+      latest.recordLoss(thread); // first, because the client's log forgets the loss at the next write
+      ofClient.recordLoss(error.metadata().getOrDefault("lost", ""));
+    }
   }
 
   Optional<Session> toReadSession() {
@@ -47,7 +60,7 @@ record OwnWrites(WriteLog ofClient, WriteLog ofThread, Receipt receipt) {
     return toReadSession().or(() -> {
       var both = new WriteLog();
       ofClient.toSession().ifPresent(both::merge);
-      ofThread.toSession().ifPresent(both::merge);
+      latest.findInDoubt(thread).ifPresent(both::merge);
       return both.toSession();
     });
   }

@@ -25,10 +25,8 @@ final class WriteLog {
   private String lost = "";
 
   /** Lost writes stay until the next write, so that repeating the wait fails again, and writing again succeeds. */
-  synchronized void recordLoss(GossipException error) {
-    if (error.reason().equals("SESSION_LOST")) {
-      lost = error.metadata().getOrDefault("lost", "");
-    }
+  synchronized void recordLoss(String ranges) {
+    lost = ranges;
   }
 
   synchronized Optional<Session> toSession() {
