@@ -26,18 +26,15 @@ const (
 //
 // Update never applies a change twice. If MayHaveTakenEffect holds for its error, read the key before trying again.
 func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.Entry) (*gossipv1.Value, error)) (*gossipv1.KeyValueServiceApplyResponse, error) {
-	dissolveQueue, leaveQueue := c.updates.awaitTurn(ctx, key)
+	queue, leaveQueue := c.updates.awaitTurn(ctx, key)
 	defer leaveQueue()
 	read, err := c.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: key})
 	if err != nil && Reason(err) != "KEY_NOT_FOUND" {
-		if ctx.Err() == nil { // in an outage, updates without a deadline would otherwise time out one after the other
-			dissolveQueue()
-		}
 		return nil, err
 	}
 	entry := read.GetEntry()
 	for conflicts := 1; ; conflicts++ {
-		stall := time.AfterFunc(maxFunctionTime, dissolveQueue)
+		stall := time.AfterFunc(maxFunctionTime, queue.dissolve)
 		value, err := change(entry)
 		stall.Stop()
 		if err != nil {
@@ -52,8 +49,11 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, KeepExpiry: true}},
 			ReturnConflict: true,
 		})
-		if err != nil || response.Conflict == nil {
-			return response, err
+		if err != nil {
+			return nil, err
+		} else if response.Conflict == nil {
+			queue.writes.Add(1)
+			return response, nil
 		}
 		entry = response.Conflict.Entry
 		if conflicts%immediateAttempts == 0 && !sleep(ctx, rand.N(min(time.Duration(conflicts)*backoffPerConflict, maxConflictBackoff))) {

@@ -5,8 +5,11 @@ import (
 	"errors"
 	"strconv"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
+
+	"google.golang.org/grpc"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 	"github.com/gossip-grpc/gossip-grpc/go/gossip"
@@ -81,4 +84,44 @@ func TestUpdatesWhoseSlowFunctionsFailDoNotTimeOutBehindEachOther(t *testing.T) 
 			t.Fatal(err)
 		}
 	}
+}
+
+func TestUpdatesKeepTheirTurnsWhileThoseAheadSucceed(t *testing.T) {
+	t.Parallel()
+	client := connect(t, startNode(t, "n0").Address)
+	ctx, cancel := context.WithTimeout(bounded(t), 20*time.Second)
+	defer cancel()
+	var attempts atomic.Int64
+	var writers sync.WaitGroup
+	for range 40 {
+		writers.Go(func() {
+			_, _ = client.Update(ctx, "stock", func(entry *gossipv1.Entry) (*gossipv1.Value, error) { // the last may time out
+				attempts.Add(1)
+				time.Sleep(400 * time.Millisecond)
+				return addOne(entry)
+			})
+		})
+	}
+	if writers.Wait(); attempts.Load() < 30 || attempts.Load() > 80 {
+		t.Fatalf("40 updates made %d attempts", attempts.Load())
+	}
+}
+
+func TestUpdatesWithoutADeadlineDoNotTimeOutOneAfterTheOther(t *testing.T) {
+	t.Parallel()
+	var pending atomic.Int64
+	hangWrites := func(ctx context.Context, method string, request, response any, conn *grpc.ClientConn, invoke grpc.UnaryInvoker, options ...grpc.CallOption) error {
+		if method == gossipv1.KeyValueService_Apply_FullMethodName {
+			pending.Add(1)
+			<-ctx.Done()
+			pending.Add(-1)
+		}
+		return invoke(ctx, method, request, response, conn, options...)
+	}
+	client := must(gossip.New(gossip.Config{Addresses: []string{startNode(t, "n0").Address}, Interceptors: []grpc.UnaryClientInterceptor{hangWrites}}))
+	defer client.Close()
+	for range 3 {
+		go func() { _, _ = client.Update(t.Context(), "stock", addOne) }()
+	}
+	eventually(t, func() bool { return pending.Load() > 1 })
 }

@@ -3,6 +3,7 @@ package gossip
 import (
 	"context"
 	"sync"
+	"sync/atomic"
 	"time"
 )
 
@@ -21,25 +22,38 @@ type updateQueues struct {
 type updateQueue struct {
 	turn      chan struct{}
 	members   int
+	writes    atomic.Int64
 	dissolved context.Context
 	dissolve  context.CancelFunc
 }
 
-// awaitTurn blocks until the update may go ahead, for at most half of the time that ctx has left. The caller must leave.
-func (u *updateQueues) awaitTurn(ctx context.Context, key string) (dissolve, leave func()) {
-	if deadline, ok := ctx.Deadline(); ok {
-		var cancel context.CancelFunc
-		ctx, cancel = context.WithTimeout(ctx, time.Until(deadline)/2)
-		defer cancel()
+// takeTurn gives up if half of the remaining time passes without a write. While the updates ahead succeed, another one would
+// only conflict with them.
+func (q *updateQueue) takeTurn(ctx context.Context) bool {
+	for {
+		writes, remaining := q.writes.Load(), callTimeout
+		if deadline, ok := ctx.Deadline(); ok {
+			remaining = time.Until(deadline)
+		}
+		select {
+		case q.turn <- struct{}{}:
+			return true
+		case <-time.After(remaining / 2):
+			if q.writes.Load() != writes {
+				continue
+			}
+		case <-q.dissolved.Done():
+		case <-ctx.Done():
+		}
+		return false
 	}
-	queue, hasTurn := u.joinQueue(key), false
-	select {
-	case queue.turn <- struct{}{}:
-		hasTurn = true
-	case <-queue.dissolved.Done():
-	case <-ctx.Done():
-	}
-	return queue.dissolve, func() {
+}
+
+// awaitTurn blocks until the update may go ahead. The caller must leave.
+func (u *updateQueues) awaitTurn(ctx context.Context, key string) (queue *updateQueue, leave func()) {
+	queue = u.joinQueue(key)
+	hasTurn := queue.takeTurn(ctx)
+	return queue, func() {
 		if hasTurn {
 			<-queue.turn
 		}

@@ -25,6 +25,7 @@ MAX_FUNCTION_SECONDS = 1.0
 class _Queue:
     turns: list[Turn] = field(default_factory=list)
     advanced_at: float = field(default_factory=time.monotonic)
+    written_at: float = field(default_factory=time.monotonic)
     is_in_function: bool = False
 
 
@@ -40,6 +41,7 @@ class Turn:
         self.is_queued = bool(queue.turns)
         self.wake_up: Callable[[], object] = lambda: None
         self._queue = queue
+        self._joined_at = time.monotonic()
         self._deadline = deadline
         self._timeout = timeout
 
@@ -77,7 +79,9 @@ class Turn:
         if queue.turns[0] is self:
             return 0.0
         stalls_at = queue.advanced_at + (MAX_FUNCTION_SECONDS if queue.is_in_function else self._timeout)
-        return min(min(stalls_at, self._deadline) - time.monotonic(), MAX_FUNCTION_SECONDS)
+        # While the updates ahead succeed, another one would only conflict with them.
+        half_time = (max(self._joined_at, queue.written_at) + self._deadline) / 2
+        return min(min(stalls_at, half_time) - time.monotonic(), MAX_FUNCTION_SECONDS)
 
 
 class UpdateQueues:
@@ -92,15 +96,16 @@ class UpdateQueues:
 
         Args:
             key: the key, which need not be valid.
-            deadline: the monotonic time at which the update gives up. Half of its time is kept for its attempts.
+            deadline: the monotonic time at which the update gives up.
             timeout: seconds for which the update waits while the node does not respond to the first one.
         """
         queues, key = self._queues.get(), str(key)
         queue = queues.setdefault(key, _Queue())
-        turn = Turn(queue, (time.monotonic() + deadline) / 2, timeout or DEFAULT_TIMEOUT)
+        turn = Turn(queue, deadline, timeout or DEFAULT_TIMEOUT)
         queue.turns.append(turn)
         try:
             yield turn
+            queue.written_at = time.monotonic()
         finally:
             queue.turns.remove(turn)
             if following := queue.turns[:1]:

@@ -65,3 +65,15 @@ async def test_updates_behind_slow_failures_keep_time_for_a_conflict(client):
     declined = asyncio.gather(*(client.kv.update("n", decline, retry_for=6) for _ in range(20)), return_exceptions=True)
     await asyncio.gather(declined, *(client.kv.update("n", lambda n: n + 1, default=0, retry_for=6) for _ in range(3)))
     assert (await client.kv.get("n")).value == "3"
+
+
+async def test_updates_keep_their_turns_while_those_ahead_succeed(client):
+    seen = []
+
+    async def add_slowly(number):
+        seen.append(number)
+        return await asyncio.sleep(0.2, number + 1)
+
+    updates = (client.kv.update("n", add_slowly, default=0, retry_for=10) for _ in range(40))
+    await asyncio.gather(*updates, return_exceptions=True)  # the last may run out of time
+    assert 40 <= len(seen) <= 80

@@ -162,7 +162,9 @@ export class Client {
     const turn = new Turn(this.#updates, key);
     try {
       await turn.wait(options.signal, deadline);
-      return await this.#update(key, (value) => turn.runFunction(() => change(value)), options, deadline);
+      const written = await this.#update(key, (value) => turn.runFunction(() => change(value)), options, deadline);
+      turn.onWritten();
+      return written;
     } finally {
       turn.leave();
     }

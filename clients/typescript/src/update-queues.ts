@@ -13,6 +13,7 @@ export class Turn {
   readonly #queue: Set<Turn>;
   readonly #changes = new Changes();
   #isDue: boolean;
+  #hasSeenWrite = false;
 
   /** Joins a key's queue, until `leave`. */
   constructor(queues: Map<string, Set<Turn>>, key: string) {
@@ -23,10 +24,20 @@ export class Turn {
     queues.set(key, this.#queue.add(this));
   }
 
-  /** Waits for the turn, but keeps half of the time for the update itself. */
+  /**
+   * Waits for the turn, or until half of the remaining time has passed without a write. While the updates ahead succeed,
+   * another one would only conflict with them.
+   */
   async wait(signal: AbortSignal | undefined, deadline: number): Promise<void> {
-    await this.#changes.until(() => this.#isDue, signal, (deadline - Date.now()) / 2);
-    signal?.throwIfAborted();
+    do {
+      this.#hasSeenWrite = false;
+      await this.#changes.until(() => this.#isDue, signal, Math.max(deadline - Date.now(), 0) / 2);
+      signal?.throwIfAborted();
+    } while (!this.#isDue && this.#hasSeenWrite && Date.now() < deadline);
+  }
+
+  onWritten(): void {
+    for (const turn of this.#queue) turn.#hasSeenWrite = true;
   }
 
   async runFunction<T>(run: () => T | Promise<T>): Promise<T> {

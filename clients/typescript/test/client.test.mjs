@@ -278,3 +278,10 @@ test("updates whose slow functions fail do not time out behind each other", asyn
   const update = () => assert.rejects(client.update("declined", decline, { timeout: 8_000 }), /sold out/);
   await Promise.all(Array.from({ length: 20 }, update));
 });
+
+test("updates keep their turns while those ahead succeed", async () => {
+  let attempts = 0;
+  const update = () => client.update("turns", () => sleep(200, `${attempts++}`));
+  await Promise.allSettled(Array.from({ length: 40 }, update)); // the last may time out
+  assert.ok(attempts >= 20 && attempts <= 80, `${attempts} attempts`);
+});

@@ -192,7 +192,9 @@ public final class GossipClient implements AutoCloseable {
     Deadline deadline = deadline();
     try (var turn = updates.joinQueue(key)) {
       turn.await(deadline);
-      return retryUpdate(key, entry -> turn.runFunction(change, entry), deadline);
+      Value written = retryUpdate(key, entry -> turn.runFunction(change, entry), deadline);
+      turn.onWritten();
+      return written;
     }
   }
 

@@ -50,18 +50,30 @@ final class UpdateQueues {
     private final String key;
     private final Set<Turn> queue;
     private final CountDownLatch due = new CountDownLatch(1);
+    private volatile boolean hasSeenWrite;
 
     private Turn(String key, Set<Turn> queue) {
       this.key = key;
       this.queue = queue;
     }
 
-    /** Waits for the turn, but keeps half of the time for the update itself. */
+    /**
+     * Waits for the turn, or until half of the remaining time has passed without a write. While the updates ahead succeed, another
+     * one would only conflict with them.
+     */
     void await(Deadline deadline) {
       try {
-        due.await(deadline.timeRemaining(NANOSECONDS) / 2, NANOSECONDS);
+        while (!due.await(deadline.timeRemaining(NANOSECONDS) / 2, NANOSECONDS) && hasSeenWrite) {
+          hasSeenWrite = false;
+        }
       } catch (InterruptedException interrupted) {
         throw GossipException.afterInterrupt();
+      }
+    }
+
+    void onWritten() {
+      synchronized (UpdateQueues.this) {
+        queue.forEach(queued -> queued.hasSeenWrite = true);
       }
     }
 

@@ -137,6 +137,17 @@ class GossipClientTest {
   }
 
   @Test
+  void anUpdateKeepsItsTurnWhileThoseAheadSucceed() {
+    var queues = new UpdateQueues(null);
+    var first = queues.joinQueue("stock");
+    var second = queues.joinQueue("stock");
+    var deadline = Times.after(Duration.ofSeconds(1));
+    first.onWritten();
+    second.await(deadline);
+    assertTrue(deadline.timeRemaining(TimeUnit.MILLISECONDS) <= 250);
+  }
+
+  @Test
   void anErrorSaysWhetherAnyAttemptMayHaveTakenEffect() throws Exception {
     var put = KeyValueServiceGrpc.newFutureStub(client.channel()).put(KeyValueServicePutRequest.getDefaultInstance());
     calls.take().breakOff();
