@@ -31,12 +31,13 @@ const trialPollInterval = 100 * time.Millisecond
 // errRequestChanged ends keepStreaming, so that its caller can start again with another request.
 var errRequestChanged = errors.New("the request has changed")
 
-// maxStreams leaves room for calls. A node allows 1,000 on a connection, and gRPC silently queues the others.
-const maxStreams = 990
+// maxStreams leaves room for calls on a Unix socket. A node limits the streams of each TCP connection itself, and a proxy may
+// allow many more.
+const maxStreams = 995
 
 func newStreamLimitError() error {
 	failure := status.Newf(codes.ResourceExhausted, "gossip: this client already has %d streams, the limit for one connection; watch a common prefix, or create another client", maxStreams)
-	failure, _ = failure.WithDetails(&errdetails.ErrorInfo{Domain: "gossip-grpc", Reason: "WATCH_LIMIT"})
+	failure, _ = failure.WithDetails(&errdetails.ErrorInfo{Domain: "gossip-grpc", Reason: "MESSAGE_LIMIT"})
 	return failure.Err()
 }
 
@@ -47,9 +48,7 @@ func (c *Client) keepStreaming(ctx context.Context, name string, request proto.M
 		return err
 	}
 	defer c.streamCount.Add(-1)
-	if c.streamCount.Add(1) > maxStreams {
-		return newStreamLimitError()
-	}
+	isBeyondLimit := c.streamCount.Add(1) > maxStreams
 	ctx = metadata.AppendToOutgoingContext(ctx, "gossip-max-silence", strconv.FormatInt(chooseKeepalive(request), 10))
 	stream := &openStream{ctx: ctx, request: proto.Clone(request)}
 	c.streams.Store(stream, nil)
@@ -62,6 +61,9 @@ func (c *Client) keepStreaming(ctx context.Context, name string, request proto.M
 		l, err := c.awaitLink(ctx)
 		if err != nil {
 			return err
+		}
+		if isBeyondLimit && !hasWorked && strings.HasPrefix(l.address, "unix:") {
+			return newStreamLimitError()
 		}
 		// gRPC would reconnect a failed link by itself, and the stream would then have to move a second time.
 		if err = l.state.Load().failure; err != nil {

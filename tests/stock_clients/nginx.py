@@ -14,7 +14,7 @@ async def run_nginx(directory, servers):
     """Yield the master process. `servers` goes into the `http` block."""
     (directory / "nginx.conf").write_text(
         f"daemon off; user root; pid nginx.pid; error_log stderr crit; worker_shutdown_timeout {DRAIN_SECONDS}s;"
-        f"events {{}} http {{ access_log off; {servers} }}"
+        f"worker_rlimit_nofile 4096; events {{ worker_connections 4096; }} http {{ access_log off; {servers} }}"
     )
     process = await asyncio.create_subprocess_exec("nginx", "-p", directory, "-c", "nginx.conf", "-e", "stderr")
     try:

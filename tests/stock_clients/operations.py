@@ -2,9 +2,11 @@
 
 import asyncio
 import contextlib
+import re
 import signal
 import subprocess
 import sys
+import tempfile
 
 import pytest
 
@@ -15,7 +17,7 @@ from gossip_grpc.security.cluster_key import new_key
 from gossip_grpc.server.access import certificates
 from tests.stock_clients.contract_programs import run_program
 from tests.stock_clients.nginx import DRAIN_SECONDS, run_nginx
-from tests.stock_clients.shops import list_tls_variables
+from tests.stock_clients.shops import ROOT, list_tls_variables
 from tests.support.networks import eventually
 from tests.support.nodes import cluster, config, read_into, until
 from tests.support.ports import free_ports
@@ -303,7 +305,7 @@ async def test_no_call_fails_when_a_proxy_sends_goaway(start_node, stack, connec
             await asyncio.sleep(DRAIN_SECONDS + 1)
 
 
-async def test_a_stream_beyond_the_limit_fails_and_calls_keep_working(node, connect):
+async def test_python_rejects_a_stream_beyond_its_limit_and_calls_keep_working(node):
     # Python's program would need a polling thread for each stream, so the asyncio client stands in for it.
     async with AsyncClient(node.client_address) as client, contextlib.AsyncExitStack() as mirrors:
         for _ in range(990):
@@ -311,12 +313,35 @@ async def test_a_stream_beyond_the_limit_fails_and_calls_keep_working(node, conn
         with pytest.raises(ResourceExhaustedError, match="create another client"):
             await mirrors.enter_async_context(client.kv.mirror("flags/"))
         await client.kv.put("key", "value")
-    for program in (one for one in await connect(node.client_address) if one.name != "python"):
-        streams = []
-        while len(streams) < 990:
-            streams += [program.send("watch", "shop") for _ in range(30)]
-            await until(lambda opened=streams: all(opened))
-        assert (await program.attempt("subscribe", "news")).words[:2] == ["WATCH_LIMIT", "no"], program
+
+
+async def open_watches(program, count):
+    streams = []
+    while len(streams) < count:
+        streams += [program.send("watch", "shop") for _ in range(min(50, count - len(streams)))]
+        await until(lambda: all(streams))
+    assert {items[0].kind for items in streams} == {"item"}, program
+
+
+@pytest.mark.parametrize(("transport", "languages"), [("tcp", "go typescript java"), ("unix", "go typescript")])
+async def test_a_stream_beyond_the_limit_fails_and_calls_keep_working(stack, commands, transport, languages):
+    path = f"unix:{stack.enter_context(tempfile.TemporaryDirectory())}/socket"
+    node = await stack.enter_async_context(Node(config(client_listen=path) if transport == "unix" else config()))
+    for language in commands.keys() & languages.split():
+        async with run_program(language, commands[language], {"GOSSIP_ADDRESS": node.client_address}) as program:
+            await open_watches(program, 995)
+            assert (await program.attempt("subscribe", "news")).words[:2] == ["MESSAGE_LIMIT", "no"], program
+            await program.call("put", "key", "value")
+            await program.close()
+
+
+async def test_the_nginx_recipe_carries_more_streams_than_a_direct_connection(node, stack, connect, tmp_path):
+    [address] = free_ports(1)
+    recipe = re.search(r"```nginx\n(.*?\n})", (ROOT / "docs/proxies.md").read_text(), re.DOTALL)[1]
+    server = recipe.replace("127.0.0.1:7947", node.client_address).replace("listen 17947", f"listen {address}")
+    await stack.enter_async_context(run_nginx(tmp_path, server))
+    for program in await connect(address):
+        await open_watches(program, 140 if program.name == "python" else 1_010)
         await program.call("put", "key", "value")
         await program.close()
 

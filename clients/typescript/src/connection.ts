@@ -19,8 +19,8 @@ const MAX_BACKOFF = 4_000;
 const RELOAD_INTERVAL = 1_000;
 /** The dials in which a renewal looks for its own node behind one address. */
 const RENEWAL_DIALS = 3;
-/** A node allows 1,000 calls on a connection, and gRPC silently queues the others. */
-const MAX_STREAMS = 990;
+/** Leaves room for calls on a Unix socket. A node limits each TCP connection itself, and a proxy may allow many more. */
+const MAX_STREAMS = 995;
 
 export class Connection {
   /** Notified when the link or its health changes. */
@@ -73,9 +73,10 @@ export class Connection {
   /** Counts a stream until its signal aborts. Throws if it would leave no room for calls. */
   admitStream(signal: AbortSignal): void {
     if (signal.aborted) return;
-    if (this.#streams >= MAX_STREAMS) {
+    const address = this.#link?.address ?? this.settings.addresses[0];
+    if (this.#streams >= MAX_STREAMS && address?.startsWith("unix:")) {
       const message = `this client already has ${MAX_STREAMS} streams, the limit for one connection; watch a common prefix, or create another client`;
-      throw new GossipError(message, status.RESOURCE_EXHAUSTED, { reason: "WATCH_LIMIT" });
+      throw new GossipError(message, status.RESOURCE_EXHAUSTED, { reason: "MESSAGE_LIMIT" });
     }
     this.#streams++;
     signal.addEventListener("abort", () => this.#streams--);

@@ -11,7 +11,7 @@ from gossip_grpc.common.client_names import CLIENT
 from gossip_grpc.errors import LimitError, Reason
 
 MAX_STREAMS = 995
-"""Of a connection's 1,000 calls. The libraries stop at 990, and open a few more while a registration drains."""
+"""Of a connection's 1,000 calls. The others remain for heartbeats, pipelines and unary calls."""
 
 _LASTING_METHODS = ("/Watch", "/WatchMembers", "/Subscribe", "/Hold", "/Respond")
 _PROXY_HEADERS = ("x-forwarded-", "x-envoy-", "l5d-", "forwarded")

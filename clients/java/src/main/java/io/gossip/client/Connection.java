@@ -17,7 +17,6 @@ import java.util.LinkedHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.concurrent.Executor;
-import java.util.concurrent.Semaphore;
 import java.util.concurrent.SynchronousQueue;
 import java.util.concurrent.ThreadPoolExecutor;
 import java.util.concurrent.TimeUnit;
@@ -37,13 +36,11 @@ final class Connection {
   private static final Duration MIN_STAY = Duration.ofSeconds(5);
   private static final int MIN_DIALS_PER_ROUND = 3; // one address may lead to several nodes
   private static final Duration RELOAD_INTERVAL = Duration.ofSeconds(1);
-  private static final int MAX_STREAMS = 990; // a node allows 1,000 calls on a connection, and gRPC silently queues the others
 
   /** Runs the search, the streams and the listeners. It is never shut down, because listeners must still learn of the close. */
   final Executor threads = new ThreadPoolExecutor(0, Integer.MAX_VALUE, 5, TimeUnit.SECONDS, new SynchronousQueue<>(), Connection::newThread);
   final Waits waits = new Waits(Connection::newThread);
 
-  private final Semaphore streamSlots = new Semaphore(MAX_STREAMS);
   private final Settings settings;
   private final List<Link> candidates = new ArrayList<>();
   private final List<Link> retired = new ArrayList<>();
@@ -92,15 +89,6 @@ final class Connection {
   Executor chooseExecutor(CallOptions options) {
     Executor given = options.getExecutor();
     return given == null ? threads : task -> threads.execute(() -> given.execute(task));
-  }
-
-  /** Counts a stream until its context is cancelled. Throws if it would leave no room for calls. */
-  void admitStream(Context stream) {
-    if (!streamSlots.tryAcquire()) {
-      throw GossipException.withReason(Status.RESOURCE_EXHAUSTED, "WATCH_LIMIT",
-          "this client already has " + MAX_STREAMS + " streams, the limit for one connection; watch a common prefix, or create another client");
-    }
-    stream.addListener(ended -> streamSlots.release(), Runnable::run);
   }
 
   boolean isUp() {

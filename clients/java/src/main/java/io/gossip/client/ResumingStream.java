@@ -99,7 +99,6 @@ public abstract class ResumingStream implements AutoCloseable {
     if (connection.isClosed()) {
       throw connection.problem();
     }
-    connection.admitStream(open);
     connection.threads.execute(this::run);
     try {
       if (!awaitReady(deadline)) {
