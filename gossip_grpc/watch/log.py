@@ -298,6 +298,9 @@ class WatchView(Protocol[T, R_co]):
     def reset_marker(self, cause: str) -> R_co:
         """Return RESET, which announces a snapshot to a watcher whose token cannot be resumed."""
 
+    def rescope_marker(self, cause: str) -> R_co:
+        """Return RESET for a watcher whose permissions now cover other data than its token."""
+
     def current_marker(self, cause: str, token: str, sync: common_pb2.SyncState) -> R_co:
         """Return CURRENT, which separates the snapshot from new changes."""
 
@@ -405,8 +408,8 @@ async def follow_log(
         source.refresh()
         start, cause = _find_start(source, view, token)
         snapshot = view.snapshot_chunks() if start is None else None
-        if given and snapshot is not None:
-            yield view.reset_marker(cause)
+        if token and snapshot is not None:
+            yield view.rescope_marker(cause) if _has_other_scope(view, token) else view.reset_marker(cause)
         source.refresh()  # the store may have changed while the RESET was sent
         cursor = _Cursor(source, view, snapshot, log.number if start is None else start)
         position = log.register_reader()
@@ -535,12 +538,16 @@ class _Token(NamedTuple):
     checksum: str  # of the scope and its narrowing
 
 
+def _has_other_scope(view: WatchView[T, R], token: _Token) -> bool:
+    return token.checksum != scope_checksum(view.scope) + view.narrowing
+
+
 def _find_start(source: WatchSource[T], view: WatchView[T, R], token: _Token | None) -> tuple[int | None, str]:
     """Return the entry number to resume after, or None if a snapshot is needed, and an explanation for the client."""
     if token is None:
         return None, f"these are all {view.noun}"
-    node_id, life, number, checksum = token
-    if checksum != scope_checksum(view.scope) + view.narrowing:
+    node_id, life, number, _ = token
+    if _has_other_scope(view, token):
         return None, f"the caller's permissions have changed, so these are all {view.noun}"
     if (node_id, life) != (source.node_id, source.run_id):
         whose = f"another run of {node_id}" if node_id == source.node_id else f"node {node_id}"

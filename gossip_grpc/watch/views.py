@@ -103,6 +103,10 @@ class _Markers(Generic[R]):
         self.is_current = False
         return self.response(kind=self.markers[0], cause=cause)
 
+    def rescope_marker(self, cause: str) -> R:
+        """Return RESET after a change of permissions. The snapshot shows what the watcher has gained or lost."""
+        return self.reset_marker(cause)
+
     def current_marker(self, cause: str, token: str, sync: common_pb2.SyncState) -> R:
         """Return CURRENT, which separates the snapshot from new changes."""
         self.is_current = True
@@ -480,6 +484,11 @@ class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
         response = super().reset_marker(cause)
         response.reset_cause = event_pb2.RESET_CAUSE_EVENTS_MAY_REPEAT
         return response
+
+    def rescope_marker(self, cause: str) -> event_pb2.EventServiceSubscribeResponse:
+        """Report a gap, because nothing else tells the subscriber that it has lost a topic."""
+        self._is_continuing = True
+        return self._reset_for_loss(cause)
 
     def _reset_for_loss(self, cause: str) -> event_pb2.EventServiceSubscribeResponse:
         self._reported_loss, self._reported_gaps = True, self._store.events.gaps.count

@@ -166,6 +166,17 @@ async def test_a_subscription_gains_a_topic_although_it_loses_another(shared, tm
     assert [one.event.topic for one in messages if one.event] == ["dd-news"]
 
 
+@pytest.mark.parametrize("remaining", ["d-", "other-"])
+async def test_a_subscriber_is_told_of_a_gap_when_it_loses_topics(shared, tmp_path, remaining):
+    async with (
+        AsyncClient(shared[0].client_address, token=TOKENS[Role.READ]) as client,
+        client.event.subscribe("b-news", "d-news") as events,
+    ):
+        assert (await events.read(DEADLINE)).kind == "current"
+        allow(tmp_path, remaining)
+        assert (await events.read(DEADLINE)).reset_cause == "events_may_be_lost"
+
+
 async def test_a_watch_resumes_unless_its_token_has_other_prefixes(shared: tuple[Node, Any], tmp_path: Path) -> None:
     _, channel = shared
     watch = "KeyValueService/Watch"

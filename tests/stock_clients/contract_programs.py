@@ -16,9 +16,10 @@ the program adds no retries. The responses are:
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
     keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload -> written, REASON|confirmed, ...
+    gaps TOPIC -> gap
 
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
-The last five verbs are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits for a copy.
+The last six verbs are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits for a copy.
 With a receipt, it reads the key before that wait.
 """
 

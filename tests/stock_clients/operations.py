@@ -249,12 +249,16 @@ async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_pa
     await node.kv.put_many({f"flags/{name}/a": "1" for name in ("own", "all", "new")})
     programs = await connect(node.client_address, GOSSIP_TOKEN=OLD_TOKEN)
     mirrors, subscriptions = open_streams(programs, "mirror", "flags/"), open_streams(programs, "subscribe", "flags/*")
+    gaps = open_streams(programs, "gaps", "flags/own/*")
     for names in (["own"], ["own", "all"], ["own"], ["new"]):
+        assert not any(gaps.values())
         allow(*names)
         await expect_last(mirrors, "current", *(f"flags/{name}/a=1" for name in names))
         await expect_last(
             subscriptions, names[-1], after=lambda last=names[-1]: node.event.publish(f"flags/{last}/a", last)
         )
+    await expect_last(gaps, "gap")  # that subscription has lost all its topics
+    assert {len(items) for items in gaps.values()} == {1}
 
 
 async def test_a_rotated_token_fails_no_call_and_drops_no_instance(stack, connect, tmp_path, monkeypatch):

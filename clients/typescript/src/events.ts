@@ -1,6 +1,7 @@
 // A subscription that continues at another node without repeating events.
 import { type CallOptions, createTimeoutError, findDeadline, follow } from "./calls.js";
 import type { Connection } from "./connection.js";
+import { GossipError } from "./errors.js";
 import { EventService, ResetCause, SubscriptionEventKind } from "./gen/gossip/v1/event_pb.js";
 import { makeAbortable, startEarly } from "./iterators.js";
 import type { Link } from "./link.js";
@@ -117,6 +118,7 @@ async function* receiveEvents(
   const position = new Sequences(MAX_ORIGINS);
   const recent = new Set<string>();
   let resumeToken = "";
+  let isAllowed = false;
 
   /** A publisher's retry at another node is a second event with the same topic and request ID. */
   function isRepeated({ topic, requestId }: { topic: string; requestId: string }): boolean {
@@ -128,9 +130,22 @@ async function* receiveEvents(
     return false;
   }
 
-  function subscribeAt(link: Link, signal: AbortSignal) {
+  async function* subscribeAt(link: Link, signal: AbortSignal) {
     const request = { topics, resumeToken, before: position.list(), reportPosition: true, allowBatches: true };
-    return watchdog.stream(link, EventService.method.subscribe, { ...request, reportSync: true }, signal);
+    const responses = watchdog.stream(link, EventService.method.subscribe, { ...request, reportSync: true }, signal);
+    let hasResponse = false;
+    try {
+      for await (const response of responses) {
+        [isAllowed, hasResponse] = [true, true];
+        yield response;
+      }
+    } catch (error) {
+      if (isAllowed && !hasResponse && error instanceof GossipError && error.reason === "PERMISSION_DENIED") {
+        isAllowed = false;
+        options.onGap(error.message);
+      }
+      throw error;
+    }
   }
 
   for await (const message of follow(connection, name, options.signal, subscribeAt)) {

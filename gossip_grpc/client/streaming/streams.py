@@ -76,6 +76,8 @@ class ResumableStream(Generic[T]):
         self._was_unreachable = False  # whether `problem` reports a connection error
         self._backoff = 0.0
         self._reset: T | None = None
+        self._denial: T | None = None
+        self._should_report_denial = False
         self._pacer = ReadPacer()
         self._is_repacing = False  # from the reopening until its CURRENT
         self._known_sync: SyncStatus | None = None
@@ -103,6 +105,11 @@ class ResumableStream(Generic[T]):
         self._has_received, self._is_repacing = False, True
         self._start_reconnecting(self._stream.reconnect)
         return True
+
+    def take_denial(self) -> T | None:
+        """Return the RESET that tells a subscriber that it has lost all its topics. The stream keeps trying."""
+        denial, self._denial = self._denial, None
+        return denial
 
     def next_step(self) -> NextStep:
         """Return the next attempt or backoff.
@@ -164,6 +171,7 @@ class ResumableStream(Generic[T]):
         if not self._has_received:
             self.end_overlaps()
             self._has_received, self._was_unreachable = True, False
+            self._should_report_denial = not self._stream.is_snapshot
             self._lost.clear()
             self._connected_at = self._targets.clock()
             self._attempts.on_success(target)
@@ -204,6 +212,8 @@ class ResumableStream(Generic[T]):
             if self._position.is_token_rejected(failure.error):
                 self._reset = self._position.drop_token(f"{target.address} cannot resume from the token")
                 return
+            if self._should_report_denial and self._stream.reset and failure.error.reason == Reason.PERMISSION_DENIED:
+                self._denial, self._should_report_denial = self._stream.reset(str(failure.error)), False
             may_wait = self._retries and self._stream.reconnect and not self.is_reconnecting
             if may_wait and failure.error.reason == Reason.UNAUTHENTICATED:
                 self._start_reconnecting(min(TOKEN_PROPAGATION_TIMEOUT, self._stream.reconnect))

@@ -72,6 +72,10 @@ def subscribe(topic):
     return ([message.event.payload] for message in client.event.subscribe(topic) if message.event)
 
 
+def report_gaps(topic):
+    return (["gap"] for message in client.event.subscribe(topic) if message.reset_cause == "events_may_be_lost")
+
+
 def watch_keys(prefix):
     return ([f"{one.key}={one.entry.value if one.entry else ''}"] for one in client.kv.watch(prefix) if one.key)
 
@@ -97,6 +101,7 @@ def serve(line):
         "watch": client.watch_service,
         "keys": watch_keys,
         "sell": sell,
+        "gaps": report_gaps,
     }
     try:
         if verb in streams:

@@ -1,5 +1,6 @@
 // The contract's program in TypeScript. ../contract_programs.py describes the protocol.
 import { createInterface } from "node:readline";
+import { PassThrough } from "node:stream";
 import { Client, type DrainableRegistration, GossipError, type Instance, Receipt } from "gossip-grpc";
 import { KeyValueService } from "gossip-grpc/v1/kv";
 
@@ -58,6 +59,13 @@ const verbs: Record<string, Verb> = {
       const report = (call: Promise<unknown>) => call.then(() => "confirmed", (error) => error.reason);
       yield [...(options.receipt ? [await report(client.get(key, options))] : []), await report(client.waitForCopies(options))];
     }
+  },
+  gaps([topic]) {
+    const gaps = new PassThrough({ objectMode: true });
+    void (async () => {
+      for await (const _ of client.subscribe(topic, { onReady: none, onGap: () => gaps.write(["gap"]) }));
+    })();
+    return gaps;
   },
   async *subscribe([topic]) {
     for await (const { payload } of client.subscribe(topic)) yield [payload];

@@ -132,11 +132,13 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 			}
 			emit(listAddresses(instances)...)
 		}
-	case "subscribe":
+	case "subscribe", "gaps":
 		for response, err := range client.Subscribe(forever, name) {
 			if err != nil {
 				return nil, err
-			} else if response.Event != nil {
+			} else if verb == "gaps" && response.ResetCause == gossipv1.ResetCause_RESET_CAUSE_EVENTS_MAY_BE_LOST {
+				emit("gap")
+			} else if verb == "subscribe" && response.Event != nil {
 				emit(response.Event.Payload.GetText())
 			}
 		}

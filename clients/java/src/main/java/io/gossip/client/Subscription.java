@@ -28,6 +28,8 @@ public final class Subscription extends ResumingStream {
   private final Map<Origin, Dot> position = new HashMap<>(); // the next node leaves out the events up to these
   // A publisher's retry at another node is a second event with the same topic and request ID, and each node delivers one of the two.
   private final Set<List<String>> recent = new LinkedHashSet<>();
+  private boolean isAllowed;
+  private boolean hasResponse; // in the current call
 
   Subscription(Connection connection, List<String> topics, Consumer<Event> onEvent, Runnable onGap) {
     super(connection, "subscription to " + topics);
@@ -38,6 +40,7 @@ public final class Subscription extends ResumingStream {
 
   @Override
   void followAt(Link link) throws InterruptedException {
+    hasResponse = false;
     try (var call = newCallContext()) {
       follow(link, call, EventServiceGrpc.getSubscribeMethod(), request.clearBefore().addAllBefore(position.values()).build(),
           response -> (response.getBatchCount() > 0 ? response.getBatchList() : List.of(response)).forEach(this::apply));
@@ -46,12 +49,17 @@ public final class Subscription extends ResumingStream {
       if (error.reason().equals("INVALID_ARGUMENT") && !request.getResumeToken().isEmpty()) {
         request.clearResumeToken().setStart(SubscriptionStart.SUBSCRIPTION_START_RETAINED);
         notifyListener(onGap);
+      } else if (isAllowed && !hasResponse && error.reason().equals("PERMISSION_DENIED")) {
+        isAllowed = false;
+        notifyListener(onGap);
       }
       throw error;
     }
   }
 
   private void apply(EventServiceSubscribeResponse response) {
+    isAllowed = true;
+    hasResponse = true;
     if (!response.getResumeToken().isEmpty()) {
       request.setResumeToken(response.getResumeToken());
     }
