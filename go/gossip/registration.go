@@ -34,7 +34,7 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 	if registration == nil {
 		return errors.New("gossip: the registration is nil")
 	}
-	request := &gossipv1.DiscoveryServiceHoldRequest{Registration: proto.CloneOf(registration)}
+	request := &gossipv1.DiscoveryServiceHoldRequest{Registration: proto.CloneOf(registration), ReportSync: true}
 	request.Registration.Holder = cmp.Or(registration.Holder, c.holder)
 	request.Registration.Zone = cmp.Or(registration.Zone, c.config.Zone)
 	name := "registration of " + registration.Service
@@ -112,7 +112,8 @@ type holder struct {
 	request *gossipv1.DiscoveryServiceHoldRequest
 	// open has the cancel function of each open call, by its context. A call outlasts its link, even without a response: a
 	// node that is merely slow would otherwise remove the instance before the next one has replicated it.
-	open sync.Map
+	open  sync.Map
+	guard watchdog
 
 	draining, drained       context.Context // they end when Drain is called, and when a node has accepted that
 	startDrain, finishDrain context.CancelFunc
@@ -137,21 +138,25 @@ func (h *holder) hold(ctx context.Context, l *link, request *gossipv1.DiscoveryS
 	h.open.Store(ctx, cancel)
 	l.holds.Add(1)
 	notify(l.checkRequests) // switches to the shorter interval
+	attempt, leave := context.WithCancel(l.inUse)
+	defer leave()
+	attempt = h.guard.guardCall(attempt, l, request)
 	results := make(chan error)
 	go func() {
 		defer func() { cancel(); h.open.Delete(ctx); l.holds.Add(-1) }()
-		for _, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
+		for response, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
 			select {
 			case results <- err:
-			case <-outdated:
-			case <-l.inUse.Done():
+				h.guard.onResponse(response.GetSync())
+				h.guard.isWaiting.Store(true)
+			case <-attempt.Done():
 			}
 		}
 	}()
 	for {
 		select {
-		case <-l.inUse.Done():
-			return l.inUse.Err()
+		case <-attempt.Done():
+			return context.Cause(attempt)
 		case <-outdated:
 			return errRequestChanged
 		case err := <-results:

@@ -47,11 +47,7 @@ func guardResponses[Q, R any](ctx context.Context, l *link, w *watchdog, open fu
 	return func(yield func(*R, error) bool) {
 		ctx, cancel := bind(ctx, l.inUse)
 		defer cancel()
-		ctx, giveUp := context.WithCancelCause(ctx)
-		w.silentSeconds.Store(0)
-		w.isPartitioned.Store(false)
-		w.isWaiting.Store(true)
-		go func() { giveUp(w.awaitFailure(ctx, l, chooseKeepalive(request))) }()
+		ctx = w.guardCall(ctx, l, request)
 		for response, err := range responses(open(ctx, request)) {
 			if cause := context.Cause(ctx); err != nil && (cause == errStreamSilent || cause == errStreamPartitioned) {
 				err = cause
@@ -63,6 +59,16 @@ func guardResponses[Q, R any](ctx context.Context, l *link, w *watchdog, open fu
 			w.isWaiting.Store(true)
 		}
 	}
+}
+
+// guardCall returns a context that also ends, with a cause, when the watchdog gives a new call up. The caller must cancel ctx.
+func (w *watchdog) guardCall(ctx context.Context, l *link, request any) context.Context {
+	ctx, giveUp := context.WithCancelCause(ctx)
+	w.silentSeconds.Store(0)
+	w.isPartitioned.Store(false)
+	w.isWaiting.Store(true)
+	go func() { giveUp(w.awaitFailure(ctx, l, chooseKeepalive(request))) }()
+	return ctx
 }
 
 func (w *watchdog) onResponse(state *gossipv1.SyncState) {

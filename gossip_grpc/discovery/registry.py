@@ -70,6 +70,11 @@ class Registry:
         """Return an event that is set when a registered instance next changes or ends."""
         return self._change_events.setdefault(held, asyncio.Event())
 
+    def wake_holders(self) -> None:
+        """Set all events of `next_change`."""
+        while self._change_events:
+            self._change_events.popitem()[1].set()
+
     def ends_move(self, key: str, caller: str, seen_nodes: Collection[str]) -> bool:
         """Guess whether a deregistration without a scope is meant for this node alone."""
         return self._state.ends_move(key, caller, seen_nodes)

@@ -322,7 +322,7 @@ async def test_python_rejects_a_stream_beyond_its_limit_and_calls_keep_working(n
 async def open_watches(program, count):
     streams = []
     while len(streams) < count:
-        streams += [program.send("watch", "shop") for _ in range(min(50, count - len(streams)))]
+        streams.extend(program.send("watch", "shop") for _ in range(min(50, count - len(streams))))
         await until(lambda: all(streams))
     assert {items[0].kind for items in streams} == {"item"}, program
 

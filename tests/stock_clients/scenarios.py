@@ -273,19 +273,23 @@ async def test_clients_leave_a_failed_node_in_time_and_lose_nothing(fleet, netwo
 
 
 @pytest.mark.parametrize("fault", ["hung", "isolated"])
-async def test_a_mirror_leaves_a_failed_node_that_a_proxy_has_picked_for_it(
+async def test_streams_leave_a_failed_node_that_a_proxy_has_picked_for_them(
     fleet, network, commands, cluster_key, fault
 ):
-    """Each language's first watch goes to a. Its second one, and all other calls, go to b."""
+    """Each language's first mirror, subscription and registration go to a. All other calls go to b."""
     nodes, addresses = fleet.nodes, dict(zip(commands, free_ports(len(commands)), strict=True))
     await fleet.start_nodes(*"abc")
     a, b = (f"{nodes.hosts[name].address}:{CLIENT_PORT}" for name in "ab")
-    servers = "grpc_ssl_certificate client.crt; grpc_ssl_certificate_key client.key;" + "".join(
+    servers = "grpc_read_timeout 1h; grpc_ssl_certificate client.crt; grpc_ssl_certificate_key client.key;" + "".join(
         f"""upstream {language} {{ server {a}; server {b}; }}
+        upstream {language}-events {{ server {a}; server {b}; }}
+        upstream {language}-holds {{ server {a}; server {b}; }}
         server {{
             listen {address} http2;
             location / {{ grpc_pass grpcs://{b}; }}
             location /gossip.v1.KeyValueService/Watch {{ grpc_pass grpcs://{language}; }}
+            location /gossip.v1.EventService/Subscribe {{ grpc_pass grpcs://{language}-events; }}
+            location /gossip.v1.DiscoveryService/Hold {{ grpc_pass grpcs://{language}-holds; }}
         }}"""
         for language, address in addresses.items()
     )
@@ -295,7 +299,9 @@ async def test_a_mirror_leaves_a_failed_node_that_a_proxy_has_picked_for_it(
                 run_program(language, commands[language], {"GOSSIP_ADDRESS": address})
             )
             fleet.programs.append(program)
-        fleet.mirrors = {program: program.send("mirror", "flags/") for program in fleet.programs}
+        await fleet.register_and_mirror()
+        await fleet.wait_for_registrations("a")
+        await fleet.watch_and_subscribe()
         await fleet.change_flags("b")
         failed_at = time.monotonic()
         if fault == "hung":
@@ -303,6 +309,8 @@ async def test_a_mirror_leaves_a_failed_node_that_a_proxy_has_picked_for_it(
         else:
             network.split([nodes.hosts["a"]], [nodes.hosts["b"], nodes.hosts["c"]])
         arrivals = await fleet.change_flags("b")
+        await fleet.wait_for_registrations("b")
+        await fleet.wait_for_events()
     seconds = {program: round(arrival - failed_at, 1) for program, arrival in arrivals.items()}
     print(f"\nseconds until the mirror is current: {seconds}")  # noqa: T201  pytest -s
     assert min(seconds.values()) > 1, f"a mirror was not at the failed node: {seconds}"

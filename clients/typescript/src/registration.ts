@@ -7,6 +7,7 @@ import { GossipError } from "./errors.js";
 import { DiscoveryService, type RegistrationSchema } from "./gen/gossip/v1/discovery_pb.js";
 import type { Link } from "./link.js";
 import { Changes, createScope } from "./waiting.js";
+import { Watchdog } from "./watchdog.js";
 
 /** The milliseconds for which a new node holds an instance before the old call ends, so that all nodes learn of it. */
 const OVERLAP_PERIOD = 5_000;
@@ -43,6 +44,7 @@ export async function register(
   /** The open calls, oldest first. Even an unanswered one outlasts its link, because its node may only be slow. */
   const open = new Set<AbortController>();
   const changes = new Changes();
+  const watchdog = new Watchdog();
   let isDrained = false;
 
   function endCallsBefore(successor: AbortController) {
@@ -53,11 +55,12 @@ export async function register(
   }
 
   /** Runs one Hold call to its end. */
-  async function hold(link: Link, call: AbortController, onAccepted: () => void) {
+  async function hold(link: Link, call: AbortController, onAccepted: () => void, onFailure: () => void) {
+    const request = { registration, reportSync: true };
     let overlap: NodeJS.Timeout | undefined;
     open.add(call);
     try {
-      for await (const _ of link.stream(DiscoveryService.method.hold, [{ registration }], call.signal)) {
+      for await (const _ of watchdog.observe(link, DiscoveryService.method.hold, request, call.signal, onFailure)) {
         overlap ??= setTimeout(endCallsBefore, OVERLAP_PERIOD, call);
         onAccepted();
       }
@@ -74,18 +77,19 @@ export async function register(
     const { draining } = registration;
     const isOutdated = () => registration.draining !== draining;
     let isAccepted = false;
-    const ended = hold(link, call, () => {
+    const onAccepted = () => {
       isAccepted = true;
       isDrained ||= Boolean(draining);
       changes.notify();
-    });
+    };
     const attempt = createScope(moved, call.signal);
+    const ended = hold(link, call, onAccepted, () => attempt.abort());
     ended.catch(() => {}); // after a move, the end of this call no longer matters
     await changes.until(() => isAccepted || isOutdated(), attempt.signal);
     if (isAccepted) yield;
     await changes.until(isOutdated, attempt.signal);
     if (call.signal.aborted) return await ended;
-    throw new GossipError("the client has moved to another node, or the instance drains", status.UNAVAILABLE);
+    throw new GossipError("the instance drains, or moves to another node", status.UNAVAILABLE);
   }
 
   await new Promise<void>((resolve, reject) => {

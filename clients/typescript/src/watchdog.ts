@@ -18,11 +18,35 @@ const PARTITIONED_STATES = [SyncStatus.ISOLATED, SyncStatus.MINORITY, SyncStatus
 export class Watchdog {
   #tolerance = KEEPALIVE_TOLERANCE;
 
+  /** Makes an endless call, which fails when its node does. */
   async *stream<I extends DescMessage, O extends DescMessage>(
     link: Link,
     method: Method<I, O>,
     request: MessageInitShape<I>,
     signal: AbortSignal,
+  ): AsyncGenerator<MessageShape<O>> {
+    const scope = createScope(signal);
+    let problem = "";
+    try {
+      yield* this.observe(link, method, request, scope.signal, (found) => {
+        problem = found;
+        scope.abort();
+      });
+    } catch (error) {
+      if (!problem) throw error;
+    } finally {
+      scope.abort();
+    }
+    throw new GossipError(`${link.address}: the stream's node ${problem || "has closed it"}`, status.UNAVAILABLE);
+  }
+
+  /** Makes a call, which stays open after `onFailure`. */
+  async *observe<I extends DescMessage, O extends DescMessage>(
+    link: Link,
+    method: Method<I, O>,
+    request: MessageInitShape<I>,
+    signal: AbortSignal,
+    onFailure: (problem: string) => void,
   ): AsyncGenerator<MessageShape<O>> {
     const scope = createScope(signal);
     let [isWaiting, isPartitioned] = [true, false];
@@ -37,7 +61,9 @@ export class Watchdog {
         this.#tolerance *= 2;
         problem = "does not respond";
       } else if (partitionedSeconds >= PARTITION_CONFIRMATION) problem = "is partitioned from its cluster";
-      if (problem) scope.abort();
+      if (!problem) return;
+      clearInterval(timer);
+      onFailure(problem);
     }, 1_000);
     scope.signal.addEventListener("abort", () => clearInterval(timer));
     try {
@@ -48,12 +74,9 @@ export class Watchdog {
         yield response;
         isWaiting = true;
       }
-    } catch (error) {
-      if (!problem) throw error;
     } finally {
       clearInterval(timer);
       scope.abort();
     }
-    throw new GossipError(`${link.address}: the stream's node ${problem || "has closed it"}`, status.UNAVAILABLE);
   }
 }

@@ -68,6 +68,8 @@ class ResumableStream(Generic[T]):
         self._waiting = stream.waiting or StreamHealth(_method_name(stream.request))
         self.is_reconnecting = False
         self.liveness = StreamLiveness(stream.request)
+        # `liveness` needs the sync events, even if the caller has not asked for them.
+        self._hides_sync = stream.can_move and not getattr(stream.request, "report_sync", True)
         self._attempts = Attempts(targets, stream.request, timeout=timeout, retries=retries, is_stream=True)
         self._has_received = False  # on the current connection
         self._connected_at = 0.0
@@ -152,6 +154,8 @@ class ResumableStream(Generic[T]):
         for option in _COMPACT_ENCODINGS:
             if option in request.DESCRIPTOR.fields_by_name:
                 setattr(request, option, True)
+        if self._hides_sync:
+            request.report_sync = True
         if self._pacer.interval:
             request.batch_interval_milliseconds = round(1000 * self._pacer.interval)
         return cast("Message", request)
@@ -162,7 +166,7 @@ class ResumableStream(Generic[T]):
         batch, read_batch = getattr(response, "batch", ()), self._stream.read_batch
         if batch and read_batch is not None and (item := read_batch(batch)) is not None:
             yield from self._on_event(target, item)
-        elif batch or not is_empty(response):
+        elif batch or not (is_empty(response) or (self._hides_sync and _is_sync_event(response))):
             for part in batch or [response]:
                 yield from self._on_event(target, self._stream.read(part))
         self.liveness.on_wait(time.monotonic())
@@ -264,6 +268,12 @@ class ResumableStream(Generic[T]):
         """Retry for this many seconds, after every failure except `ENDS_STREAMS`."""
         self.is_reconnecting = True
         self._attempts = Attempts(self._targets, self._stream.request, timeout=seconds, patient=True)
+
+
+def _is_sync_event(response: Any) -> bool:
+    field = response.HasField("sync") and response.DESCRIPTOR.fields_by_name.get("kind")
+    kind = field and field.enum_type.values_by_number.get(response.kind)
+    return bool(kind and kind.name.endswith("_SYNC"))
 
 
 def _method_name(request: Message) -> str:

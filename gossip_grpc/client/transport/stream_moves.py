@@ -165,6 +165,8 @@ class StreamMoves:
             node = one.connection.node
             if one.liveness is None or not node.report.node_id or not node.is_healthy(now):
                 continue
+            if one.has_duplicate or one.liveness.registered_at == node.report.node_id:
+                continue  # that node is only slow, and would remove the instance
             if (deadline := one.liveness.find_deadline(node.in_sync_at)) <= now:
                 one.move_away(one.liveness.give_up(now))
             else:

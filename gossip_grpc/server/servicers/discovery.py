@@ -10,6 +10,8 @@ from contextlib import aclosing, suppress
 from ipaddress import ip_address
 from typing import Any
 
+from gossip_grpc.common.partitions import PARTITIONED_STATUSES
+from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.discovery import checks, instances, merge
 from gossip_grpc.discovery.default_address import own_address
@@ -38,6 +40,10 @@ def _connection_of(context: Any) -> str:
     return "" if context is None else str(context.peer())
 
 
+def _is_partitioned(state: SyncState) -> bool:
+    return state.status.lower() in PARTITIONED_STATUSES
+
+
 class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     """Serves the calls about services and their instances."""
 
@@ -46,6 +52,11 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self._registry = registry
         self._distances = registry.distances
         self._watches = ServiceWatches(node, registry.distances)
+        node.driver.on_sync_change(self._on_sync_change)
+
+    def _on_sync_change(self, old: SyncState, new: SyncState) -> None:
+        if _is_partitioned(old) != _is_partitioned(new):
+            self._registry.wake_holders()
 
     async def Hold(
         self, request: discovery_pb2.DiscoveryServiceHoldRequest, context: Any
@@ -62,8 +73,12 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
                 response = discovery_pb2.DiscoveryServiceHoldResponse(
                     instance=instance, session=session, standby=standby
                 )
-                if response != last_sent:
-                    yield (last_sent := response)
+                state = response.SerializeToString(), request.report_sync and _is_partitioned(self._node.sync_state)
+                if state != last_sent:
+                    last_sent = state
+                    if request.report_sync:
+                        response.sync.CopyFrom(self._node.encode_sync_state())
+                    yield response
                 await changed.wait()
         finally:
             if self._node.sync_preference.is_sent_away(context):

@@ -141,6 +141,7 @@ def call_registry(node):
     call("DiscoveryService.Register", "without a port", registration=instance, ttl="600s")
     held = node.start("DiscoveryService.Hold", registration=instance | {"service": "db", "port": 8002})
     node.finish("DiscoveryService.Hold", "", held, 1)
+    call("DiscoveryService.Hold", "again", 1, registration=instance | {"service": "db", "port": 8002}, report_sync=True)
     call("DiscoveryService.Resolve", service="web")
     call("DiscoveryService.Resolve", "with another tag", service="web", tags=["green"])
     call("DiscoveryService.Watch", "", 1, service="web")

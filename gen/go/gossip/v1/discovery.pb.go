@@ -645,7 +645,10 @@ func (x *Route) GetTargets() []string {
 type DiscoveryServiceHoldRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The instance.
-	Registration  *Registration `protobuf:"bytes,1,opt,name=registration,proto3" json:"registration,omitempty"`
+	Registration *Registration `protobuf:"bytes,1,opt,name=registration,proto3" json:"registration,omitempty"`
+	// Whether to set `sync` in the responses, and to respond whenever the node becomes or stops being partitioned. Behind
+	// a proxy that picks a node for each call, nothing else reports this node's state. Nodes up to 0.9.0 ignore it.
+	ReportSync    bool `protobuf:"varint,2,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -687,6 +690,13 @@ func (x *DiscoveryServiceHoldRequest) GetRegistration() *Registration {
 	return nil
 }
 
+func (x *DiscoveryServiceHoldRequest) GetReportSync() bool {
+	if x != nil {
+		return x.ReportSync
+	}
+	return false
+}
+
 // Response of Hold.
 type DiscoveryServiceHoldResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -696,7 +706,9 @@ type DiscoveryServiceHoldResponse struct {
 	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
 	// Whether another process has held the instance on this node for longer, and is not draining. Of several workers that
 	// share a port, this is true for all but one.
-	Standby       bool `protobuf:"varint,3,opt,name=standby,proto3" json:"standby,omitempty"`
+	Standby bool `protobuf:"varint,3,opt,name=standby,proto3" json:"standby,omitempty"`
+	// The node's sync state. Absent without `report_sync`.
+	Sync          *SyncState `protobuf:"bytes,4,opt,name=sync,proto3" json:"sync,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -750,6 +762,13 @@ func (x *DiscoveryServiceHoldResponse) GetStandby() bool {
 		return x.Standby
 	}
 	return false
+}
+
+func (x *DiscoveryServiceHoldResponse) GetSync() *SyncState {
+	if x != nil {
+		return x.Sync
+	}
+	return nil
 }
 
 // Request of Register.
@@ -1731,13 +1750,16 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x04zone\x18\t \x01(\tR\x04zone\";\n" +
 	"\x05Route\x12\x18\n" +
 	"\asources\x18\x01 \x03(\tR\asources\x12\x18\n" +
-	"\atargets\x18\x02 \x03(\tR\atargets\"Z\n" +
+	"\atargets\x18\x02 \x03(\tR\atargets\"{\n" +
 	"\x1bDiscoveryServiceHoldRequest\x12;\n" +
-	"\fregistration\x18\x01 \x01(\v2\x17.gossip.v1.RegistrationR\fregistration\"\x97\x01\n" +
+	"\fregistration\x18\x01 \x01(\v2\x17.gossip.v1.RegistrationR\fregistration\x12\x1f\n" +
+	"\vreport_sync\x18\x02 \x01(\bR\n" +
+	"reportSync\"\xc1\x01\n" +
 	"\x1cDiscoveryServiceHoldResponse\x12/\n" +
 	"\binstance\x18\x01 \x01(\v2\x13.gossip.v1.InstanceR\binstance\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x18\n" +
-	"\astandby\x18\x03 \x01(\bR\astandby\"\xb9\x01\n" +
+	"\astandby\x18\x03 \x01(\bR\astandby\x12(\n" +
+	"\x04sync\x18\x04 \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xb9\x01\n" +
 	"\x1fDiscoveryServiceRegisterRequest\x12;\n" +
 	"\fregistration\x18\x01 \x01(\v2\x17.gossip.v1.RegistrationR\fregistration\x12+\n" +
 	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12,\n" +
@@ -1893,46 +1915,47 @@ var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	5,  // 8: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
 	3,  // 9: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
 	23, // 10: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	5,  // 11: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	22, // 12: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	23, // 13: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	3,  // 14: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	23, // 15: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	23, // 16: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	23, // 17: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	23, // 18: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	2,  // 19: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	23, // 20: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	23, // 21: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	3,  // 22: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	24, // 23: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	23, // 24: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	3,  // 25: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	24, // 26: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 27: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	21, // 28: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	23, // 29: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	3,  // 30: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	24, // 31: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	7,  // 32: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	9,  // 33: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	11, // 34: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	13, // 35: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	15, // 36: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	17, // 37: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	19, // 38: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	8,  // 39: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	10, // 40: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	12, // 41: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	14, // 42: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	16, // 43: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	18, // 44: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	20, // 45: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	39, // [39:46] is the sub-list for method output_type
-	32, // [32:39] is the sub-list for method input_type
-	32, // [32:32] is the sub-list for extension type_name
-	32, // [32:32] is the sub-list for extension extendee
-	0,  // [0:32] is the sub-list for field type_name
+	24, // 11: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
+	5,  // 12: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	22, // 13: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	23, // 14: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	3,  // 15: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	23, // 16: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	23, // 17: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	23, // 18: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	23, // 19: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	2,  // 20: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	23, // 21: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	23, // 22: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	3,  // 23: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	24, // 24: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	23, // 25: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	3,  // 26: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	24, // 27: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	3,  // 28: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	21, // 29: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	23, // 30: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	3,  // 31: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	24, // 32: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	7,  // 33: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	9,  // 34: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	11, // 35: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	13, // 36: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	15, // 37: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	17, // 38: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	19, // 39: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	8,  // 40: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	10, // 41: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	12, // 42: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	14, // 43: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	16, // 44: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	18, // 45: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	20, // 46: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	40, // [40:47] is the sub-list for method output_type
+	33, // [33:40] is the sub-list for method input_type
+	33, // [33:33] is the sub-list for extension type_name
+	33, // [33:33] is the sub-list for extension extendee
+	0,  // [0:33] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }

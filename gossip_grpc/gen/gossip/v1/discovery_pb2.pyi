@@ -344,6 +344,11 @@ class DiscoveryServiceHoldRequest(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     REGISTRATION_FIELD_NUMBER: builtins.int
+    REPORT_SYNC_FIELD_NUMBER: builtins.int
+    report_sync: builtins.bool
+    """Whether to set `sync` in the responses, and to respond whenever the node becomes or stops being partitioned. Behind
+    a proxy that picks a node for each call, nothing else reports this node's state. Nodes up to 0.9.0 ignore it.
+    """
     @property
     def registration(self) -> global___Registration:
         """The instance."""
@@ -352,9 +357,10 @@ class DiscoveryServiceHoldRequest(google.protobuf.message.Message):
         self,
         *,
         registration: global___Registration | None = ...,
+        report_sync: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["registration", b"registration"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["registration", b"registration"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["registration", b"registration", "report_sync", b"report_sync"]) -> None: ...
 
 global___DiscoveryServiceHoldRequest = DiscoveryServiceHoldRequest
 
@@ -367,6 +373,7 @@ class DiscoveryServiceHoldResponse(google.protobuf.message.Message):
     INSTANCE_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     STANDBY_FIELD_NUMBER: builtins.int
+    SYNC_FIELD_NUMBER: builtins.int
     standby: builtins.bool
     """Whether another process has held the instance on this node for longer, and is not draining. Of several workers that
     share a port, this is true for all but one.
@@ -379,15 +386,20 @@ class DiscoveryServiceHoldResponse(google.protobuf.message.Message):
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """Session token of the write that stored this state."""
 
+    @property
+    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+        """The node's sync state. Absent without `report_sync`."""
+
     def __init__(
         self,
         *,
         instance: global___Instance | None = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
         standby: builtins.bool = ...,
+        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["instance", b"instance", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instance", b"instance", "session", b"session", "standby", b"standby"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["instance", b"instance", "session", b"session", "sync", b"sync"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["instance", b"instance", "session", b"session", "standby", b"standby", "sync", b"sync"]) -> None: ...
 
 global___DiscoveryServiceHoldResponse = DiscoveryServiceHoldResponse
 

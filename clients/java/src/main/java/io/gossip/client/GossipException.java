@@ -39,14 +39,6 @@ public final class GossipException extends StatusRuntimeException {
     return new GossipException(Status.CANCELLED, "the thread was interrupted");
   }
 
-  /** An error that the client has raised by itself, with the reason that a node would give. */
-  static GossipException withReason(Status status, String reason, String message) {
-    var trailers = new Metadata();
-    var info = ErrorInfo.newBuilder().setDomain("gossip-grpc").setReason(reason).build();
-    trailers.put(DETAILS, com.google.rpc.Status.newBuilder().setCode(status.getCode().value()).addDetails(Any.pack(info)).build());
-    return new GossipException(status.withDescription(message), trailers, false);
-  }
-
   /** Converts the error of a stub that uses {@link GossipClient#channel()}. */
   public static GossipException from(Throwable error) {
     for (Throwable cause = error; cause != null; cause = cause.getCause()) {

@@ -26,7 +26,7 @@ public final class RegisteredInstance extends ResumingStream {
 
   RegisteredInstance(Connection connection, Registration registration) {
     super(connection, "registration of " + registration.getService());
-    request = DiscoveryServiceHoldRequest.newBuilder().setRegistration(registration).build();
+    request = DiscoveryServiceHoldRequest.newBuilder().setRegistration(registration).setReportSync(true).build();
   }
 
   /** Like {@link #drain(Duration)}, with a wait of 5 seconds. */

@@ -195,8 +195,13 @@ public abstract class ResumingStream implements AutoCloseable {
         } else {
           event.run();
         }
-        if (!(request instanceof DiscoveryServiceHoldRequest)) { // ending that call at a slow node would remove the instance
+        try {
           watchdog.checkStream(link, method, event == null);
+        } catch (GossipException stranded) {
+          if (request instanceof DiscoveryServiceHoldRequest) { // ending that call at a slow node would remove the instance
+            return false;
+          }
+          throw stranded;
         }
       }
       return false;
