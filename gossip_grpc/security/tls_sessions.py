@@ -7,25 +7,35 @@ TLS starts, and the engine runs its handshakes in a thread.
 from __future__ import annotations
 
 import contextlib
+import hashlib
 import secrets
 import ssl
+import sys
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
+from weakref import WeakKeyDictionary
 
-from cryptography import x509
-from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives import serialization
-from cryptography.hazmat.primitives.asymmetric import ec
 
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.platforms.files import create_temporary_directory
+from gossip_grpc.security.client_certificates import Certificate, is_accepted_by_grpcio
 from gossip_grpc.security.sources import Credentials, ReloadingCredentials
-from gossip_grpc.security.suitability import has_supported_key
 
 _RECORD_BYTES = 16_384
 
-_GRPC_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=1"
-"""The ciphers that HTTP/2 allows with TLS 1.2. Python's security level would reject RSA keys that grpcio accepts."""
+_GRPC_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=0"
+"""The ciphers that HTTP/2 allows with TLS 1.2.
+
+Any higher security level rejects SHA-1 signatures, which grpcio accepts. `is_accepted_by_grpcio` takes its place.
+"""
+
+MAX_RESUMABLE_CLIENTS = 20_480
+"""The size of OpenSSL's session cache for TLS 1.2, which Python cannot turn off."""
+
+_chain_expiries: WeakKeyDictionary[ssl.SSLContext, dict[bytes, datetime]] = WeakKeyDictionary()
+"""When each accepted chain expires, by the hash of the client's certificate. A resumed session has no chain."""
 
 
 class TlsSessions:
@@ -83,37 +93,37 @@ class TlsSession:
     def is_established(self) -> bool:
         return self._tls.version() is not None
 
-    def is_valid_grpc_client(self) -> bool:
-        """Make the checks of grpcio's BoringSSL that OpenSSL lacks, so that a change of engine locks no client out."""
+    def identify_grpc_client(self) -> dict[str, list[bytes]] | None:
+        """Return the client's certificate and names under the keys of gRPC's auth context, or None to reject it."""
         if self._tls.selected_alpn_protocol() is None:
-            return False
+            return None
         if not (encoded := self._tls.getpeercert(binary_form=True)):
-            return True
-        try:
-            certificate = x509.load_der_x509_certificate(encoded)
-            key, extensions = certificate.public_key(), [each.value for each in certificate.extensions]
-        except UnsupportedAlgorithm:
-            return False
-        except (ValueError, x509.InvalidVersion, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
-            return True  # OpenSSL has verified it, and this parser is stricter than either library
-        if any(isinstance(each, x509.KeyUsage) and not each.digital_signature for each in extensions):
-            return False
-        if isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP521R1):
-            return self._tls.version() == "TLSv1.2"
-        return has_supported_key(certificate)
-
-    def describe_client(self) -> dict[str, list[bytes]]:
-        """Return the client's verified certificate and its names, under the keys of gRPC's auth context."""
-        if not (certificate := self._tls.getpeercert(binary_form=True)):
             return {}
-        fields: Any = self._tls.getpeercert()
-        alternatives, subject = fields.get("subjectAltName", ()), [pair for part in fields["subject"] for pair in part]
+        try:
+            if not self._admit_certificate(leaf := Certificate(encoded), hashlib.sha256(encoded).digest()):
+                return None
+        except ValueError:
+            return None
         return {
-            "peer_dns": [name.encode() for kind, name in alternatives if kind == "DNS"],
-            "peer_uri": [name.encode() for kind, name in alternatives if kind == "URI"],
-            "x509_common_name": [name.encode() for kind, name in subject if kind == "commonName"][:1] or [b""],
-            "x509_pem_cert": [ssl.DER_cert_to_PEM_cert(certificate).encode()],
+            "peer_dns": leaf.dns_names,
+            "peer_uri": leaf.uris,
+            "x509_common_name": leaf.common_names[:1] or [b""],
+            "x509_pem_cert": [ssl.DER_cert_to_PEM_cert(encoded).encode()],
         }
+
+    def _admit_certificate(self, leaf: Certificate, fingerprint: bytes) -> bool:
+        expiries = _chain_expiries.setdefault(self._tls.context, {})
+        if self._tls.session_reused:
+            return fingerprint in expiries and datetime.now(UTC) <= expiries[fingerprint]
+        chain, is_tls12 = [leaf, *map(Certificate, _list_issuers(self._tls))], self._tls.version() == "TLSv1.2"
+        if not is_accepted_by_grpcio(chain, is_tls12=is_tls12):
+            return False
+        if is_tls12:
+            expiries.pop(fingerprint, None)
+            expiries[fingerprint] = min(each.read_expiry() for each in chain)
+            if len(expiries) > MAX_RESUMABLE_CLIENTS:
+                del expiries[next(iter(expiries))]
+        return True
 
     def decrypt(self, received: bytes) -> bytes:
         """Advance the handshake, and return the client's data so far. Raises ssl.SSLError for invalid input."""
@@ -137,6 +147,13 @@ class TlsSession:
 
     def take_output(self) -> bytes:
         return self._output.read()
+
+
+def _list_issuers(tls: Any) -> list[bytes]:
+    if sys.version_info >= (3, 13):
+        return list(tls.get_verified_chain()[1:])
+    chain = tls._sslobj.get_verified_chain()  # noqa: SLF001  Python 3.13 has made this method public
+    return [ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in chain[1:]]
 
 
 def _create_context(protocol: str) -> ssl.SSLContext:

@@ -135,11 +135,11 @@ class Connection(asyncio.Protocol):
         if tls is None or self._transport.is_closing():
             return
         self._transport.write(tls.take_output())
-        if has_failed or (tls.is_established and not tls.is_valid_grpc_client()):
-            self._close()
-        elif tls.is_established:
-            self._start_session(tls.describe_client())
+        if not has_failed and tls.is_established and (identity := tls.identify_grpc_client()) is not None:
+            self._start_session(identity)
             self._parse(step.result())
+        elif has_failed or tls.is_established:
+            self._close()
         self._update_reading()
 
     def _parse(self, data: bytes, offset: int = 0) -> None:
