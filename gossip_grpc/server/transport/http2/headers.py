@@ -30,7 +30,7 @@ RESPONSE_HEADERS: Headers = (
 STATUS_OK: Headers = ((b"grpc-status", b"0"),)
 
 _SECONDS_PER_UNIT = {b"H": 3600.0, b"M": 60.0, b"S": 1.0, b"m": 1e-3, b"u": 1e-6, b"n": 1e-9}
-_MAX_TIMEOUT_DIGITS = 10
+_MAX_TIMEOUT_UNITS = 1e9  # grpcio takes a larger number for no timeout
 _TRANSPORT_HEADERS = frozenset({b"te", b"content-type", b"grpc-encoding", b"grpc-accept-encoding"})
 _UNESCAPED = "".join(map(chr, range(32, 127))).replace("%", "")
 
@@ -60,9 +60,10 @@ def split_timeout(headers: Headers) -> tuple[Headers, float]:
     for name, value in reversed(headers):
         index -= 1
         if name == b"grpc-timeout":
-            digits, unit = value[:-1], _SECONDS_PER_UNIT.get(value[-1:])
-            if unit and digits.isdigit() and len(digits) <= _MAX_TIMEOUT_DIGITS:
-                return headers[:index] + headers[index + 1 :], int(digits) * unit
+            digits, unit = value[:-1].rstrip(), _SECONDS_PER_UNIT.get(value[-1:])
+            if unit and digits.isdigit():
+                count = float(digits)
+                return headers[:index] + headers[index + 1 :], count * unit if count <= _MAX_TIMEOUT_UNITS else inf
     return headers, inf
 
 

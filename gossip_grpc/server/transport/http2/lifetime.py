@@ -13,6 +13,11 @@ AGE_JITTER = 0.1
 DRAIN_TIMEOUT = 20.0
 """Seconds for which a client may start calls after the first GOAWAY, unless it confirms that frame earlier."""
 
+DRAINED_CLOSE_TIMEOUT = 600.0
+"""Seconds for which a drained connection waits for its client to close. The kernel may still hold megabytes of its last
+responses, which take minutes on a slow link.
+"""
+
 MAX_PING_STRIKES = 2
 """Early pings that a client may send between two responses."""
 
@@ -45,6 +50,7 @@ class Lifetime:
         self._limits = limits
         self._drain_at = now + limits.max_age * random.uniform(1 - AGE_JITTER, 1 + AGE_JITTER)  # noqa: S311  no secret
         self._refuse_at = inf
+        self._close_timeout = limits.keepalive_timeout
         self._pinged_at = self._client_pinged_at = -inf
         self._strikes = 0
         self._was_put_off = False
@@ -55,11 +61,12 @@ class Lifetime:
 
     def on_draining(self, now: float) -> None:
         self._drain_at, self._refuse_at = inf, now + DRAIN_TIMEOUT
+        self._close_timeout = DRAINED_CLOSE_TIMEOUT
         self.due, _ = self._find_next()
 
     def on_closing(self, now: float) -> None:
         """The node has sent its last frame, and waits for the client to close."""
-        self.due = self._close_at = now + self._limits.keepalive_timeout
+        self.due = self._close_at = now + self._close_timeout
 
     def admit_ping(self, now: float) -> bool:
         """Count a client's ping, and return False if the client pings too often."""

@@ -32,6 +32,12 @@ from gossip_grpc.server.transport.http2.stream import Stream
 CONNECTION_WINDOW = (1 << 31) - 1
 """The largest possible, so that unread calls never block others. The windows of the streams bound the memory."""
 
+MIN_CONNECTION_WINDOW = CONNECTION_WINDOW // 4
+"""A connection with less is drained, because all its calls would hang once half of the window is lost.
+
+If a call ends while a frame of its request is arriving, ngh2 neither delivers nor credits the first part of that frame.
+"""
+
 MAX_ROUTES = 16
 """The sets of headers that a connection keeps in parsed form."""
 
@@ -44,6 +50,7 @@ _CONFIGURATION = ngh2.Configuration(
     glitch_rate_limit=(RESET_BURST, RESETS_PER_SECOND),  # counts frames that cross the end of their stream
 )
 _KEEPALIVE_PING, _DRAIN_PING = b"is alive", b"draining"
+_ROUND_ROBIN = ngh2.Priority(incremental=True)  # by default, a response waits for those of all older calls
 _NO_ROUTE = Route(RequestHead())
 
 
@@ -105,6 +112,7 @@ class Session:
                 ngh2.Setting.MAX_CONCURRENT_STREAMS: self.limits.max_streams,
                 ngh2.Setting.INITIAL_WINDOW_SIZE: self.limits.window_bytes,
                 ngh2.Setting.MAX_HEADER_LIST_SIZE: MAX_METADATA_BYTES,
+                ngh2.Setting.NO_RFC7540_PRIORITIES: 1,  # enables `set_stream_priority`
             }
         )
         h2.set_local_window_size(CONNECTION_WINDOW)
@@ -125,6 +133,8 @@ class Session:
                 if not stream.is_over:
                     self._dispatcher.start_call(stream, now)
             self._unstarted.clear()
+        if not self.is_over and h2.local_window_size < MIN_CONNECTION_WINDOW:
+            self.drain()
         if self.is_over:
             self._connection.flush_soon()
         elif h2.want_write:
@@ -222,6 +232,7 @@ class Session:
             else:
                 if not stream.has_sent_headers:
                     stream.has_sent_headers = True
+                    h2.set_stream_priority(stream_id, _ROUND_ROBIN, ignore_client_signal=True)
                     h2.send_response(stream_id, headers)
                 if data is not None:
                     h2.send_data(stream_id, data)

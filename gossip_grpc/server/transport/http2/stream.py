@@ -225,7 +225,7 @@ def _inflate(message: bytes, encoding: bytes, limit: int) -> bytes | None:
     try:
         if len(plain := inflater.decompress(message, limit + 1)) > limit:
             return None
-        if inflater.eof and not inflater.unused_data:
+        if (inflater.eof and not inflater.unused_data) or not message:  # some libraries flag an empty message too
             return plain
     except zlib.error:
         pass
