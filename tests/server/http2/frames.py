@@ -105,6 +105,11 @@ class RawClient:
                 except (asyncio.IncompleteReadError, ConnectionError):
                     self.is_closed = True
 
+    async def wait_closed(self):
+        """Send nothing meanwhile. Before the handshake, an acknowledgement would itself end the connection."""
+        with contextlib.suppress(ConnectionError):
+            await asyncio.wait_for(self.reader.read(), DEADLINE)
+
     async def read_outcome(self, stream):
         await self.read_until(lambda: stream in self.outcomes)
         return self.outcomes.get(stream, "CLOSED")

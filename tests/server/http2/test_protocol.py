@@ -30,6 +30,7 @@ from tests.server.http2.frames import (
     window_update,
 )
 from tests.support.nodes import config, until
+from tests.support.processes import cluster
 
 GZIP, PUT = {"grpc-encoding": "gzip"}, message(put())
 UNKNOWN_FRAME = frame(99, payload=bytes(15_000))
@@ -58,6 +59,8 @@ REQUESTS = {
     "no content type": ({"content-type": None}, PUT, "OK"),
     "content subtype": ({"content-type": "application/grpc+proto"}, PUT, "OK"),
     "longest timeout": ({"grpc-timeout": "99999999H"}, PUT, "OK"),
+    "timeout with too many digits": ({"grpc-timeout": "9" * 400 + "n"}, PUT, "OK"),
+    "padded timeout": ({"grpc-timeout": "000000000060 S"}, PUT, "OK"),
     "malformed timeout": ({"grpc-timeout": "soon"}, PUT, "INTERNAL"),
     "zero timeout": ({"grpc-timeout": "0n"}, PUT, "DEADLINE_EXCEEDED"),
     "6 KB of metadata": ({"padding": "x" * 6_000}, PUT, "OK"),
@@ -65,6 +68,9 @@ REQUESTS = {
     "binary metadata": ({"a-bin": "AA", "b-bin": "AA=="}, PUT, "OK"),
     "broken binary metadata": ({"a-bin": "!"}, PUT, "INTERNAL"),
     "space after a value": ({"name": "value "}, PUT, "RESET"),
+    "empty authority": ({":authority": ""}, PUT, "RESET"),
+    "path as authority": ({":authority": "/run/node.sock"}, PUT, "RESET"),
+    "connection header": ({"connection": "keep-alive"}, PUT, "RESET"),
     "another cluster": ({"gossip-cluster": "other"}, PUT, "FAILED_PRECONDITION"),
 }
 
@@ -72,7 +78,8 @@ GRPCIO_DIFFERS = {
     # grpc.aio reports a broken message as the end of the requests, so the handler sees an empty request.
     **dict.fromkeys(("unknown flag", "half a message", "half a prefix"), "INVALID_ARGUMENT"),
     **dict.fromkeys(("GET", "no te"), "RESET"),  # without a reason
-    "space after a value": "OK",  # RFC 9113 forbids it, and ngh2 has no option to allow it
+    # RFC 9113 forbids these, and ngh2 has no option to allow them.
+    **dict.fromkeys(("space after a value", "empty authority", "path as authority", "connection header"), "OK"),
 }
 
 
@@ -91,6 +98,11 @@ async def test_an_unusual_request_gets_its_status_and_keeps_the_connection(clien
     assert await client.read_outcome(1) == expected
     client.send(call(3, "Get", GET))
     assert await client.read_outcome(3) == ("OK" if expected == "OK" else "NOT_FOUND")
+
+
+async def test_an_empty_message_may_be_flagged_as_compressed(client):
+    client.send(headers(1, "List", GZIP) + data(1, message(b"", 1)))
+    assert await client.read_outcome(1) == "OK"
 
 
 async def test_a_request_may_arrive_byte_by_byte(client):
@@ -187,7 +199,30 @@ async def test_a_connection_without_a_handshake_is_closed(engine, monkeypatch):
     monkeypatch.setattr(listeners, "HANDSHAKE_TIMEOUT", 0.1)
     monkeypatch.setattr(listeners, "KEEPALIVE_TIME", 3600)
     async with Node(config()) as node, connect(node.client_address, handshake=False) as client:
-        await client.read_until()
+        await client.wait_closed()
+
+
+@pytest.mark.long
+async def test_a_daemon_keeps_the_documented_times_of_its_connections(engine):
+    async def measure_lifetime(handshake):
+        begun = time.monotonic()
+        async with connect(node.client_address, handshake=handshake) as client:
+            await client.wait_closed()
+        return time.monotonic() - begun
+
+    async def ping_each_second():
+        async with connect(node.client_address) as client:
+            for count in range(1, 11):
+                client.send(frame(PING, payload=bytes(8)))
+                await client.read_until(lambda count=count: len(client.find(PING, ACK)) == count)
+                assert not client.is_closed
+                await asyncio.sleep(1)
+
+    async with cluster(1) as [node]:
+        unopened, silent, _ = await asyncio.gather(measure_lifetime(False), measure_lifetime(True), ping_each_second())
+    assert 9.5 < unopened < 20
+    assert 29.5 < silent < 50
+    assert [line for line in node.log if line["level"] == "error"] + node.other == []
 
 
 @pytest.mark.long
