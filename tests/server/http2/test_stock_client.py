@@ -79,6 +79,7 @@ async def test_a_client_may_cancel_thousands_of_calls(engine, node):
             for watch in await asyncio.gather(*(open_watch(channel, "idle") for _ in range(100))):
                 watch.cancel()
         await until(lambda: sum(each.streams for each in node.running.clients.list_busiest()) == 1)
+        assert node.running.clients.count_connections().total() == 1  # the watch would survive a GOAWAY
 
 
 async def test_a_watch_that_nobody_reads_blocks_no_other_call(engine, node):
