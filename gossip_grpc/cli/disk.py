@@ -314,7 +314,7 @@ def _as_json(found: DatabaseSummary) -> dict[str, Any]:
         **{
             name: value
             for name, value in head._asdict().items()
-            if name not in ("event_horizon", "voters_milliseconds")
+            if name not in ("event_horizon", "voters_milliseconds", "holding_milliseconds")
         },
         "file_bytes": found.file_bytes,
         "records": {kind.name.lower(): number for kind, number in found.counts.items()},
