@@ -237,7 +237,7 @@ class Decider:
         if name := self.handover.find_awaited_member(now, takes_over=not decision.is_strict):
             return NotReadyError(f"{own} has not yet received the last writes of {name}")
         if decision.is_strict and not self.fitness.may_vote:
-            return _no_majority_error("this node has started a new cluster, and most of its seeds are missing")
+            return _no_majority_error("this node knows no voters, and most of its seeds are missing")
         if len(waiting) >= MAX_WAITING_CALLS and decision not in waiting:
             return NotReadyError(f"{MAX_WAITING_CALLS:,} writes are waiting for the voters of {own}")
         return None

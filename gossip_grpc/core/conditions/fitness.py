@@ -104,8 +104,9 @@ class Fitness:
 
     @property
     def may_vote(self) -> bool:
-        """New nodes that cannot reach their seeds may start a cluster, but must not appoint its first voters."""
-        return self._store.promise.standing is Standing.MEMBER or bool(self._store.promise.voters.clock)
+        """New or restored nodes that cannot reach their seeds know no voters, but must not appoint the first ones."""
+        promise = self._store.promise
+        return bool(promise.voters.clock) or (promise.standing is Standing.MEMBER and self._sync.state.has_synced)
 
     def review_role(self, now: float) -> None:
         """Pass the role on for the causes that cannot wait for a call. Call this whenever the members have changed."""

@@ -96,7 +96,7 @@ class VoterRules:
             asked,
             {name: members[name].origin for name in listed if self._membership.status(name) not in _GONE},
             excused,
-            strict | self.find_reaped_founders(),
+            strict | self.find_reaped_founders() | self._find_stopped_founders(strict),
             is_enforced,
             not all(holds_groups(member_of(members[name])) for name in listed),
         )
@@ -124,6 +124,17 @@ class VoterRules:
     def find_reaped_founders(self) -> set[str]:
         """Return the members that this node has reaped in a minority, and that may know voters which it does not."""
         return set() if self._quorum.is_reached or self.voters.clock else set(self._quorum.missing)
+
+    def _find_stopped_founders(self, others: set[str]) -> set[str]:
+        """A backup names no voters. The members that it shows as stopped have kept their votes, and may run again."""
+        if self.voters.clock or len(others) >= MIN_VOTERS:
+            return set()
+        stopped = {name: member_of(self._members[name]) for name in self._list_site() if self.has_left(name)}
+        return {
+            name
+            for name, one in stopped.items()
+            if self.is_strict(name) and not (has_retired(one) or is_non_voter(one))
+        }
 
     def _is_excused(self, name: str) -> bool:
         if name not in self._members:

@@ -49,9 +49,7 @@ def _explain_rejection(engine: Engine, now: float) -> str:
             f"`gossip-grpc members forget NAME`. It does not reach {join_names(absent)}"
         )
     if conditions.is_enforced and not conditions.fitness.may_vote:
-        return (
-            "it has started a new cluster, and most of its seeds are missing. Start them, or remove them from `--join`"
-        )
+        return "it knows no voters, and most of its seeds are missing. Start them, or remove them from `--join`"
     if conditions.proposer.lacks_quorum(now):
         awaited = join_names(conditions.proposer.list_awaited_voters())
         return f"it gets no votes from {awaited}. Check their disks and connections with `gossip-grpc status` there"

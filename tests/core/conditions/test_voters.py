@@ -255,6 +255,27 @@ def test_a_restored_node_that_has_reaped_its_site_does_not_appoint_itself():
     assert (world.conditions.outcomes, list_voters(world, "n3")) == ([Reason.NO_MAJORITY], [])
 
 
+def test_a_node_whose_backup_predates_its_peers_does_not_appoint_itself():
+    growth = "at 4s n1 put key 1; at 5s snapshot n1; at 6s join n2; at 6s join n3; at 9s crash n1; at 9s cut n1 | n2 n3"
+    world = play(f"cluster 1 strict=on bootstrap=1s; {growth}; at 20s update n2 list; at 21s update n1 list", 10.0)
+    world.hosts["n1"].seeds = [world.hosts["n2"].address]
+    act(world, "restore n1")
+    world.run_until(27.0)
+    assert "remove them from `--join`" in describe_problems(world, "n1")
+    act(world, "heal")
+    assert finish(world, 40.0) == [ACKNOWLEDGED, Reason.NO_MAJORITY]
+
+
+def test_a_restored_node_needs_the_voters_that_had_stopped_before_its_backup_until_they_are_forgotten():
+    backup = "at 2s leave n2 disk; at 4s leave n3 disk; at 8s snapshot n1; at 9s crash n1; at 10s restore n1"
+    calls = "at 25s update n1 list; at 32s update n1 list"
+    world = play(f"{STRICT}; {backup}; at 21s join n4 via n1 non-voter; {calls}", 31.0)
+    assert "does not reach n2, n3" in describe_problems(world, "n1")
+    for name in ("n2", "n3"):
+        world.hosts["n1"].engine.forget_member(name, world.now)
+    assert finish(world, 38.0) == [Reason.NO_MAJORITY, ACKNOWLEDGED]
+
+
 def test_a_seed_that_has_appointed_itself_does_not_replace_the_voters_of_its_cluster():
     world = play(f"{STRICT}; at 2s crash n3; at 2s cut n3 | n1 n2; at 3s restart n3 via n3; at 9s update n1 list", 10.0)
     assert list_voters(world, "n3") == ["n3"]
