@@ -36,6 +36,7 @@ from gossip_grpc.core.model import limits as fixed
 from gossip_grpc.daemon.process import Exit
 from gossip_grpc.discovery import instances, registrations
 from gossip_grpc.server import methods, session_waits
+from gossip_grpc.server.access import stream_limit
 from gossip_grpc.server.copies import waits as copy_waits
 from gossip_grpc.server.transport import listeners
 from gossip_grpc.server.transport.statuses import RETRY_SECONDS, STATUS
@@ -182,6 +183,7 @@ def limits() -> Rows:
         "instances of services at a node": registrations.MAX_INSTANCES,
         "instances in a response": instances.MAX_RESPONSE_INSTANCES,
         "registrations and watches of a Python client": MAX_STREAMS,
+        "registrations and watches of another client, without a proxy": stream_limit.MAX_STREAMS,
         "tags of an instance": instances.MAX_TAGS,
         "a request": (
             f"{_size(methods.MAX_DATA_REQUEST_BYTES)} with data, {_size(methods.MAX_QUERY_REQUEST_BYTES)} without"
