@@ -170,7 +170,7 @@ test-pythons: .tools/package.stamp ## Test virtual time and its workload on ever
 	done
 
 clients: $(VENV)/test.stamp ## Test the client libraries of all languages against a cluster whose nodes fail (needs root)
-	@$(BIN)/pytest tests/stock_clients/{programs,consumers,operations,scenarios}.py $(ARGS)
+	@$(BIN)/pytest tests/stock_clients/{programs,consumers,operations,scenarios}.py tests/compatibility/released_libraries.py $(ARGS)
 
 test-nghttp2: $(VENV)/dev.stamp $(TEST_TOOLS) ## Run the tests of the server, the clients, the proxies and grpcurl on the nghttp2 engine
 	@$(WITH_TOOLS) $(PYTEST) --numprocesses 4 --client-engine nghttp2 -m 'not soak' --ignore tests/server/http2 \

@@ -43,14 +43,14 @@ SOURCES = Path(__file__).with_name("contract")
 
 
 @functools.cache
-def build_program(language, directory):
+def build_program(language, directory, sources=SOURCES):
     """Build a program in a directory outside the checkout, and return its command."""
     if language == "go":
-        run_build(ROOT, "go", "build", "-o", directory / "contract", SOURCES / "go")
+        run_build(ROOT, "go", "build", "-o", directory / "contract", sources / "go/main.go")
         return [directory / "contract"]
     if language == "java":
         libraries = build_example("java") / "target/lib/*"
-        run_build(directory, "javac", "-cp", libraries, "-d", ".", SOURCES / "Contract.java")
+        run_build(directory, "javac", "-cp", libraries, "-d", ".", sources / "Contract.java")
         # The optimizing compiler would take the CPU that the nodes need.
         return ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{libraries}:{directory}", "Contract"]
     if language == "typescript":
@@ -60,10 +60,10 @@ def build_program(language, directory):
         run_build(directory, "npm", "install", "--silent", "--prefer-offline", *directory.glob("*.tgz"))
         options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022"]
         run_build(
-            directory, library / "node_modules/.bin/tsc", *options, shutil.copy(SOURCES / "program.ts", directory)
+            directory, library / "node_modules/.bin/tsc", *options, shutil.copy(sources / "program.ts", directory)
         )
         return ["node", directory / "program.js"]
-    return [sys.executable, SOURCES / "program.py"]
+    return [sys.executable, sources / "program.py"]
 
 
 class Response(NamedTuple):

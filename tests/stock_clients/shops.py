@@ -86,9 +86,9 @@ def visit_shop(address, path="/"):
     return page[1], set(re.findall(r"([\d.]+):8080", page[2]))
 
 
-async def check_shop(language, cluster_key, *rights):
+async def check_shop(language, cluster_key, *rights, directory=None):
     """Run a shop with the README's token. It must have its flags when it registers, and fail fast in an outage."""
-    directory = build_example(language)
+    directory = directory or build_example(language)
     [command] = re.findall(r"^\$ gossip-grpc (token new .*)", (EXAMPLES / "README.md").read_text(), re.MULTILINE)
     command = [sys.executable, "-m", "gossip_grpc", *command.split(), *rights]
     token = await asyncio.to_thread(subprocess.check_output, command, cwd=cluster_key.parent, text=True)
