@@ -43,13 +43,19 @@ def find_csv_layout(start: str) -> CsvLayout | None:
         for delimiter in _DELIMITERS:
             cells = next(csv.reader([line], delimiter=delimiter, skipinitialspace=True))
             if {"key", "value"} <= set(map(_name_column, cells)):
-                is_padded = f" {delimiter}" in line or line.startswith("|")
+                is_padded = _is_padded(line, delimiter)
                 has_comments = any(each.lstrip().startswith("#") for each in lines[:number])
                 return CsvLayout(delimiter, number, f"{delimiter} " in line, is_padded, has_comments)
             most_cells = max(most_cells, sum(bool(cell.strip()) for cell in cells))
         if most_cells > 1 and not line.startswith("#"):  # this may be data, which must not be skipped
             return None
     return None
+
+
+def _is_padded(header: str, delimiter: str) -> bool:
+    """An exported header may have a stray space, or begin with an unnamed column, and the spaces below it are data."""
+    is_markdown = header.startswith("|") and header.rstrip().endswith("|")
+    return is_markdown or f" {delimiter} " in header or f"  {delimiter}" in header
 
 
 def _name_column(cell: str) -> str:
