@@ -50,7 +50,8 @@ export class Settings {
   readonly warn: (message: string) => void;
   readonly #options: ClientOptions;
   #identity: Identity;
-  #files: string;
+  /** Empty at first, because a file may be a pipe, whose one read must go to `loadIdentity`. */
+  #files = "";
 
   constructor(options: ClientOptions) {
     const address = options.address ?? readVariable("ADDRESS") ?? "127.0.0.1";
@@ -62,7 +63,6 @@ export class Settings {
     const hasToken = options.token !== undefined || options.tokenFile !== undefined;
     const token = hasToken ? {} : { token: readVariable("TOKEN"), tokenFile: readVariable("TOKEN_FILE") };
     this.#options = { ...options, ...token, tls: options.tls ?? readTlsVariables() };
-    this.#files = readFiles(this.#options);
     this.#identity = loadIdentity(this.#options);
   }
 

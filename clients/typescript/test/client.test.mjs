@@ -1,5 +1,6 @@
 // What the contract in tests/stock_clients cannot see. `make clients` runs this with a node at GOSSIP_ADDRESS.
 import assert from "node:assert/strict";
+import { execFileSync } from "node:child_process";
 import { getEventListeners, once } from "node:events";
 import { readFileSync } from "node:fs";
 import { connect, createServer } from "node:net";
@@ -284,4 +285,11 @@ test("updates keep their turns while those ahead succeed", async () => {
   const update = () => client.update("turns", () => sleep(200, `${attempts++}`));
   await Promise.allSettled(Array.from({ length: 40 }, update)); // the last may time out
   assert.ok(attempts >= 20 && attempts <= 80, `${attempts} attempts`);
+});
+
+test("the token file may be a pipe", () => {
+  const program = `import { Settings } from "${import.meta.resolve("../dist/settings.js")}";
+    console.log(new Settings({ tokenFile: "/dev/stdin" }).reloadIdentity().headers.authorization);`;
+  const command = ["-c", 'echo secret | "$0" --input-type=module -e "$1"', process.execPath, program];
+  assert.equal(execFileSync("sh", command, { encoding: "utf8" }), "Bearer secret\n");
 });
