@@ -44,7 +44,9 @@ func (r *replica) apply(event *gossipv1.KeyValueServiceWatchResponse) {
 		r.applyBatch()
 	} else if event.Kind == gossipv1.KeyValueEventKind_KEY_VALUE_EVENT_KIND_CURRENT || event.Sync != nil && event.ResumeToken != "" {
 		r.sync, in.isComplete = event.Sync, true
-		if event.Sync.GetHasSynced() || !r.hasSynced {
+		// An unsynced node that knows neither a key nor a peer has lost its data, or has never had any.
+		isBlank := len(in.entries) == 0 && event.Sync.GetMembers() == 1
+		if event.Sync.GetHasSynced() || !r.hasSynced && (r.entries != nil || !isBlank) {
 			r.entries, r.hasSynced, r.adopted = in.entries, event.Sync.GetHasSynced(), map[string]uint64{}
 			in.isShown, in.newer = true, nil
 		}

@@ -39,3 +39,15 @@ func TestAMirrorShowsWhatThoseOfTheOtherLanguagesShow(t *testing.T) {
 		}
 	}
 }
+
+func TestAMirrorLoadsNoEmptyCopyFromANodeThatHasNeverMetItsCluster(t *testing.T) {
+	for _, later := range []*gossipv1.SyncState{{Members: 2}, {Members: 1, HasSynced: true}} {
+		var copied replica
+		for _, state := range []*gossipv1.SyncState{{Members: 1}, later} {
+			copied.apply(&gossipv1.KeyValueServiceWatchResponse{Sync: state, ResumeToken: "t"})
+			if isLoaded := copied.entries != nil; isLoaded != (state == later) {
+				t.Errorf("loaded is %v after %v", isLoaded, state)
+			}
+		}
+	}
+}

@@ -15,7 +15,7 @@ export class Mirror {
   readonly #prefix: string;
   readonly #scope: AbortController;
   readonly #changes = new Changes();
-  readonly #replica = new Replica();
+  readonly #replica = new Replica(true);
   readonly #watchdog = new Watchdog();
   /** The link of the latest watch. */
   #source: Link | undefined;

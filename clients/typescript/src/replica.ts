@@ -33,6 +33,9 @@ export class Replica {
   readonly #newer = new Map<string, WatchEvent>();
   readonly #adopted = new Map<string, bigint>();
 
+  /** With `waitsForData`, the first snapshot never comes from an unsynced node that knows neither a key nor a peer. */
+  constructor(readonly waitsForData = false) {}
+
   onInterrupted(): void {
     this.isCurrent = false;
     if (!this.resumeToken) this.#startSnapshot(); // without a token, the node sends no RESET
@@ -47,6 +50,8 @@ export class Replica {
       return event.batchContinues ? [] : this.#applyBatch(this.#batch.splice(0));
     }
     if (!event.sync || !event.resumeToken) return []; // only CURRENT and later events have a token
+    const isBlank = !event.sync.hasSynced && event.sync.members === 1 && !this.#incoming.size;
+    if (isBlank && this.waitsForData && !this.entries) return [];
     this.#isComplete = true;
     this.isCurrent = event.sync.status === SyncStatus.IN_SYNC;
     if (event.sync.hasSynced) this.#syncedClock = this.#incomingClock;

@@ -293,3 +293,13 @@ test("the token file may be a pipe", () => {
   const command = ["-c", 'echo secret | "$0" --input-type=module -e "$1"', process.execPath, program];
   assert.equal(execFileSync("sh", command, { encoding: "utf8" }), "Bearer secret\n");
 });
+
+test("a mirror loads no empty copy from a node that has never met its cluster", () => {
+  for (const later of [{ members: 2 }, { members: 1, hasSynced: true }]) {
+    const replica = new Replica(true);
+    for (const sync of [{ members: 1 }, later]) {
+      replica.apply(fromJson(KeyValueServiceWatchResponseSchema, { sync, resumeToken: "t" }));
+      assert.equal(Boolean(replica.entries), sync === later);
+    }
+  }
+});

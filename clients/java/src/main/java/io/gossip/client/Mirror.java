@@ -15,7 +15,7 @@ import java.util.function.Function;
 public final class Mirror extends ResumingStream {
   private final String prefix;
   private final StateListener listener;
-  private final Replica replica = new Replica();
+  private final Replica replica = Replica.forMirror();
 
   Mirror(Connection connection, String prefix, Consumer<Mirror> onChange) {
     super(connection, "mirror of '" + prefix + "'");

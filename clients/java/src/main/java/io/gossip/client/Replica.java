@@ -30,6 +30,7 @@ final class Replica {
   private Map<String, Entry> entries; // null until the first snapshot is complete
   private Snapshot incoming = new Snapshot();
   private volatile SyncState sync; // null unless the watch has caught up with its node
+  private boolean waitsForData;
   private boolean hasSynced;
   private long syncedClock; // the highest one from a synced node
   private final Map<String, Long> adopted = new HashMap<>(); // the clocks of the newer writes in the entries
@@ -42,6 +43,13 @@ final class Replica {
     String token = "";
     long clock;
     boolean isComplete;
+  }
+
+  /** Returns a replica whose first snapshot never comes from an unsynced node that knows neither a key nor a peer. */
+  static Replica forMirror() {
+    var replica = new Replica();
+    replica.waitsForData = true;
+    return replica;
   }
 
   /** Reads the entries as of one moment. Empty until they are loaded. */
@@ -127,6 +135,11 @@ final class Replica {
   }
 
   private void applySync(SyncState state, List<KeyChange> changes) {
+    boolean isBlank = !state.getHasSynced() && state.getMembers() == 1 && incoming.entries.isEmpty();
+    if (isBlank && waitsForData && entries == null) {
+      sync = state;
+      return;
+    }
     incoming.isComplete = true;
     if (entries != incoming.entries && (state.getHasSynced() || !hasSynced)) {
       Map<String, Entry> before = Objects.requireNonNullElse(entries, Map.of());

@@ -238,6 +238,18 @@ class GossipClientTest {
   }
 
   @Test
+  void aMirrorLoadsNoEmptyCopyFromANodeThatHasNeverMetItsCluster() {
+    var event = KeyValueServiceWatchResponse.newBuilder().setKind(KeyValueEventKind.KEY_VALUE_EVENT_KIND_CURRENT);
+    for (var later : List.of(SyncState.newBuilder().setMembers(2), SyncState.newBuilder().setMembers(1).setHasSynced(true))) {
+      var replica = Replica.forMirror();
+      for (var state : List.of(SyncState.newBuilder().setMembers(1), later)) {
+        replica.apply(event.setSync(state).build(), new ArrayList<>());
+        assertEquals(state == later, replica.read(Map::size).isPresent());
+      }
+    }
+  }
+
+  @Test
   void aMirrorGoesOnWhileItsListenerBlocksAndAfterItThrows() throws Exception {
     var released = new CompletableFuture<Void>();
     var seen = new LinkedBlockingQueue<Integer>();
