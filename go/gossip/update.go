@@ -34,10 +34,11 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 	}
 	entry := read.GetEntry()
 	for conflicts := 1; ; conflicts++ {
-		stall := time.AfterFunc(maxFunctionTime, queue.dissolve)
+		start, stall := time.Now(), time.AfterFunc(maxFunctionTime, queue.dissolve)
 		value, err := change(entry)
 		stall.Stop()
 		if err != nil {
+			queue.recordFailure(time.Since(start))
 			return nil, err
 		}
 		condition := &gossipv1.Condition{Key: key, Expected: &gossipv1.Condition_Absent{Absent: true}}

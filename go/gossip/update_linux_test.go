@@ -125,3 +125,28 @@ func TestUpdatesWithoutADeadlineDoNotTimeOutOneAfterTheOther(t *testing.T) {
 	}
 	eventually(t, func() bool { return pending.Load() > 1 })
 }
+
+func TestSlowFunctionsThatDeclineToWriteRunConcurrently(t *testing.T) {
+	t.Parallel()
+	client := connect(t, startNode(t, "n0").Address)
+	put(t, client, "stock")
+	ctx, cancel := context.WithTimeout(context.Background(), time.Minute)
+	defer cancel()
+	var running, overlaps atomic.Int64
+	var updates sync.WaitGroup
+	for range 10 {
+		updates.Add(1)
+		go func() {
+			defer updates.Done()
+			_, _ = client.Update(ctx, "stock", func(*gossipv1.Entry) (*gossipv1.Value, error) {
+				overlaps.Add(running.Add(1) - 1)
+				defer running.Add(-1)
+				time.Sleep(300 * time.Millisecond)
+				return nil, errors.New("sold out")
+			})
+		}()
+	}
+	if updates.Wait(); overlaps.Load() == 0 {
+		t.Fatal("each function has waited for the previous one")
+	}
+}

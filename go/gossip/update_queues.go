@@ -23,8 +23,16 @@ type updateQueue struct {
 	turn      chan struct{}
 	members   int
 	writes    atomic.Int64
+	wasted    atomic.Int64 // nanoseconds in functions that have failed
 	dissolved context.Context
 	dissolve  context.CancelFunc
+}
+
+// recordFailure adds up the time of failed functions. They cause no conflict, so waiting for them saves nothing.
+func (q *updateQueue) recordFailure(spent time.Duration) {
+	if q.wasted.Add(int64(spent)) >= int64(maxFunctionTime) {
+		q.dissolve()
+	}
 }
 
 // takeTurn gives up if half of the remaining time passes without a write. While the updates ahead succeed, another one would

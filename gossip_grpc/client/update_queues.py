@@ -18,7 +18,10 @@ from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT
 from gossip_grpc.runtime.process import ProcessLocal
 
 MAX_FUNCTION_SECONDS = 1.0
-"""For how long an update's function may hold up the queue. It may be waiting for one of the queued updates."""
+"""For how long an update's function may hold up the queue. It may be waiting for one of the queued updates.
+
+Functions that raise share this time, because they cause no conflict, and so waiting for them saves nothing.
+"""
 
 
 @dataclass(slots=True)
@@ -27,6 +30,7 @@ class _Queue:
     advanced_at: float = field(default_factory=time.monotonic)
     written_at: float = field(default_factory=time.monotonic)
     is_in_function: bool = False
+    wasted_seconds: float = 0.0  # in functions that have raised
 
 
 class Turn:
@@ -42,6 +46,7 @@ class Turn:
         self.wake_up: Callable[[], object] = lambda: None
         self._queue = queue
         self._joined_at = time.monotonic()
+        self._max_wasted_seconds = queue.wasted_seconds + MAX_FUNCTION_SECONDS
         self._deadline = deadline
         self._timeout = timeout
 
@@ -65,8 +70,12 @@ class Turn:
     def time_function(self) -> Iterator[None]:
         """Tell the queued updates that the node has responded, and that the application's function is running."""
         self._record_step(is_in_function=True)
+        started_at = time.monotonic()
         try:
             yield
+        except Exception:
+            self._queue.wasted_seconds += time.monotonic() - started_at
+            raise
         finally:
             self._record_step(is_in_function=False)
 
@@ -76,7 +85,7 @@ class Turn:
 
     def _find_wait(self) -> float:
         queue = self._queue
-        if queue.turns[0] is self:
+        if queue.turns[0] is self or queue.wasted_seconds >= self._max_wasted_seconds:
             return 0.0
         stalls_at = queue.advanced_at + (MAX_FUNCTION_SECONDS if queue.is_in_function else self._timeout)
         # While the updates ahead succeed, another one would only conflict with them.

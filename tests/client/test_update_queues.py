@@ -77,3 +77,16 @@ async def test_updates_keep_their_turns_while_those_ahead_succeed(client):
     updates = (client.kv.update("n", add_slowly, default=0, retry_for=10) for _ in range(40))
     await asyncio.gather(*updates, return_exceptions=True)  # the last may run out of time
     assert 40 <= len(seen) <= 80
+
+
+async def test_slow_functions_that_decline_to_write_run_concurrently(client):
+    steps = []
+
+    async def decline(_):
+        steps.append("begin")
+        await asyncio.sleep(0.3)
+        steps.append("end")
+        raise LookupError
+
+    await asyncio.gather(*(client.kv.update("n", decline) for _ in range(20)), return_exceptions=True)
+    assert "begin begin" in " ".join(steps)

@@ -14,6 +14,8 @@ export class Turn {
   readonly #changes = new Changes();
   #isDue: boolean;
   #hasSeenWrite = false;
+  /** The milliseconds behind functions that have thrown. They cause no conflict, so waiting for them saves nothing. */
+  #wastedTime = 0;
 
   /** Joins a key's queue, until `leave`. */
   constructor(queues: Map<string, Set<Turn>>, key: string) {
@@ -42,8 +44,14 @@ export class Turn {
 
   async runFunction<T>(run: () => T | Promise<T>): Promise<T> {
     const timer = setTimeout(() => this.#dissolveQueue(), MAX_FUNCTION_TIME);
+    const start = performance.now();
     try {
       return await run();
+    } catch (error) {
+      const spent = performance.now() - start;
+      for (const turn of this.#queue) turn.#wastedTime += spent;
+      if (this.#wastedTime >= MAX_FUNCTION_TIME) this.#dissolveQueue();
+      throw error;
     } finally {
       clearTimeout(timer);
     }

@@ -303,3 +303,15 @@ test("a mirror loads no empty copy from a node that has never met its cluster", 
     }
   }
 });
+
+test("slow updates that decline to write run concurrently", async () => {
+  const steps = [];
+  const decline = async () => {
+    steps.push("begin");
+    await sleep(300);
+    steps.push("end");
+    throw new Error("declined");
+  };
+  await Promise.allSettled(Array.from({ length: 10 }, () => client.update("declined", decline, { timeout: 60_000 })));
+  assert.match(steps.join(" "), /begin begin/);
+});

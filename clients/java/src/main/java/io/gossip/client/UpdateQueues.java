@@ -46,11 +46,20 @@ final class UpdateQueues {
     turn.queue.clear();
   }
 
+  /** Adds up the time of functions that have thrown. They cause no conflict, so waiting for them saves nothing. */
+  private synchronized void recordFailure(Turn turn, long nanos) {
+    turn.queue.forEach(queued -> queued.wastedNanos += nanos);
+    if (turn.wastedNanos >= MAX_FUNCTION_TIME.toNanos()) {
+      dissolveQueue(turn);
+    }
+  }
+
   final class Turn implements AutoCloseable {
     private final String key;
     private final Set<Turn> queue;
     private final CountDownLatch due = new CountDownLatch(1);
     private volatile boolean hasSeenWrite;
+    private long wastedNanos;
 
     private Turn(String key, Set<Turn> queue) {
       this.key = key;
@@ -79,8 +88,12 @@ final class UpdateQueues {
 
     <A, B> B runFunction(Function<A, B> function, A argument) {
       var stall = timer.schedule(() -> dissolveQueue(this), MAX_FUNCTION_TIME.toNanos(), NANOSECONDS);
+      long start = System.nanoTime();
       try {
         return function.apply(argument);
+      } catch (RuntimeException error) {
+        recordFailure(this, System.nanoTime() - start);
+        throw error;
       } finally {
         stall.cancel(false);
       }

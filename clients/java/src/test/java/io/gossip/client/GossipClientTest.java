@@ -31,6 +31,7 @@ import java.util.TreeMap;
 import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
+import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
@@ -247,6 +248,21 @@ class GossipClientTest {
         assertEquals(state == later, replica.read(Map::size).isPresent());
       }
     }
+  }
+
+  @Test
+  @Timeout(15)
+  void anUpdateStopsWaitingForSlowFunctionsThatDeclineToWrite() {
+    var timer = Executors.newSingleThreadScheduledExecutor();
+    var queues = new UpdateQueues(timer);
+    var turns = Stream.generate(() -> queues.joinQueue("key")).limit(10).toList();
+    for (var turn : turns.subList(0, 4)) {
+      var lookup = new CompletableFuture<Void>().orTimeout(400, TimeUnit.MILLISECONDS);
+      assertThrows(RuntimeException.class, () -> turn.runFunction(CompletableFuture::join, lookup));
+      turn.close();
+    }
+    timer.shutdownNow();
+    turns.get(9).await(Deadline.after(1, TimeUnit.HOURS));
   }
 
   @Test
