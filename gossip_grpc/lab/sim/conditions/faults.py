@@ -158,7 +158,11 @@ def stop_retires_voter() -> list[Patch]:
 
 def reaped_voters_ignored() -> list[Patch]:
     """A node that knows no voters appoints itself once it has reaped the other members."""
-    return [(VoterRules, "find_reaped_founders", lambda self: set())]
+    # In random schedules that node has not synced either, which also stops it.
+    return [
+        (VoterRules, "find_reaped_founders", lambda self: set()),
+        (Fitness, "may_vote", property(lambda self: True)),
+    ]
 
 
 def member_without_quorum_stays() -> list[Patch]:
