@@ -23,6 +23,7 @@ from gossip_grpc.cli.foreign_formats import ConsulImportDetector, decode_start, 
 from gossip_grpc.cli.progress import ProgressLine
 from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.common import input_files, parsing
+from gossip_grpc.common.prefixes import find_common_prefix
 from gossip_grpc.errors import ConfigError, GossipError, InvalidArgumentError, LocalError
 
 if TYPE_CHECKING:
@@ -219,7 +220,7 @@ def _compare(client: Client, items: Iterator[Item], reader: _EntryReader | Backu
     changed = {key: ("create", _format_new_entry(item, expires_at)) for key, (item, expires_at) in loaded.items()}
     new_keys, added_bytes = len(loaded), sum(count_bytes(item.value) for item, _ in loaded.values())
     # A token may be limited to the prefix of its own keys.
-    prefix = os.path.commonprefix(list(loaded))  # noqa: RUF071 - keys are not paths
+    prefix = find_common_prefix(loaded)
     for entry in client.kv.list(prefix, 10_000) if loaded else ():
         if entry.key not in loaded:
             continue

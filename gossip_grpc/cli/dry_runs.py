@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import os
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 
 from gossip_grpc.cli.base import fail, warn
+from gossip_grpc.common.prefixes import find_common_prefix
 from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
@@ -44,7 +44,7 @@ def check_capacity(status: Status, new_keys: int, added_bytes: int) -> None:
 def warn_if_unwritable(client: Client, keys: Sequence[str]) -> None:
     """Warn if the client may not write all keys. That is no error, because a reader may preview another's change."""
     # Permissions are prefixes, so one probe usually stands for all keys.
-    if not keys or not _probe_permission(client, [os.path.commonprefix(keys) or "\x01"]):  # noqa: RUF071 - no paths
+    if not keys or not _probe_permission(client, [find_common_prefix(keys) or "\x01"]):
         return
     for start in range(0, len(keys), _PROBED_KEYS):
         if denial := _probe_permission(client, keys[start : start + _PROBED_KEYS]):

@@ -8,9 +8,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from itertools import chain, islice, starmap, zip_longest
-from os.path import commonprefix
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
+from gossip_grpc.common.prefixes import find_common_prefix
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
 from gossip_grpc.core.engine import Engine
@@ -138,7 +138,7 @@ class _PrefixView(_Markers[R], Generic[U, P, R]):
         self.scope = f"{self.call} {prefix}"
         self._store = store
         self._parts = parts or (prefix,)
-        self.prefix = commonprefix(self._parts)  # noqa: RUF071  letters are meant
+        self.prefix = find_common_prefix(self._parts)
         if self._parts != (prefix,):
             self.narrowing = scope_checksum(repr(self._parts))
         self._reached: P | None = None  # the snapshot's last position; None once it is complete
@@ -402,7 +402,7 @@ class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
         self._is_continuing = bool(before)  # if so, a loss after its position must be reported
         self._reported_gaps = store.events.gaps.count
         self._reported_loss = False
-        self.prefix = commonprefix([pattern.removesuffix("*") for pattern in patterns])  # noqa: RUF071  letters are meant
+        self.prefix = find_common_prefix([pattern.removesuffix("*") for pattern in patterns])
         self.scope = f"event {self._topics.patterns}"
         self.noun = "events that this node retains" if retained else "events from now on"
 
