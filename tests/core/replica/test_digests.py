@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Comparison, Digest, Strategy, compare_digests
 from gossip_grpc.wire.records import split_by_slot
@@ -69,7 +69,15 @@ def test_layers_hold_no_slot_twice_lose_nothing_and_keep_the_order(records: list
     for slot in {(record.kind, record.slot) for record in records}:
         of_slot = [record for record in records if (record.kind, record.slot) == slot]
         assert [record for layer in split for record in layer if (record.kind, record.slot) == slot] == of_slot
-    assert len(split) == max((sum(r.slot == s.slot and r.kind == s.kind for r in records) for s in records), default=0)
+    most_writes = max((sum(r.slot == s.slot and r.kind == s.kind for r in records) for s in records), default=0)
+    unbatched = [Record(r.kind, r.slot, r.origin, r.sequence, clock, r.content) for clock, r in enumerate(records, 1)]
+    assert len(split_by_slot(unbatched)) == most_writes
+
+
+def test_an_atomic_batch_stays_in_one_layer_even_if_that_takes_more_layers() -> None:
+    writes = enumerate([("a", 1), ("a", 2), ("b", 2), ("b", 3)], 1)
+    first, *batch, last = (Record(Kind.REGISTER, key, A, sequence, clock, "") for sequence, (key, clock) in writes)
+    assert split_by_slot([first, *batch, last]) == [[first], batch, [last]]
 
 
 def test_slots_of_different_kinds_share_a_layer() -> None:
