@@ -166,7 +166,7 @@ class Head(NamedTuple):
 
     @property
     def generation_offset(self) -> int:
-        """What the row `generation` adds, so that a rollback which drops held records starts anew (promises.py)."""
+        """Added to the stored generation, so that a rollback that drops held records begins a new one (promises.py)."""
         return int(0 < self.holding_milliseconds == self.running_milliseconds)
 
 

@@ -125,7 +125,7 @@ async def test_restore_accepts_exactly_the_complete_copies_of_a_database(random,
         for item in generate_items(random, 300_000)[:100]:
             await node.kv.put(item.key, item.value, ttl=item.ttl)
         checkpoint = f"import sqlite3; sqlite3.connect({str(database)!r}).execute('PRAGMA wal_checkpoint')"
-        subprocess.check_call([sys.executable, "-Sc", checkpoint])  # noqa: ASYNC221
+        subprocess.check_call([sys.executable, "-Sc", checkpoint])  # noqa: ASYNC221  the node needs no turn meanwhile
         for value in "after another program's checkpoint", "only in the log":
             await node.kv.put("late", value)
         model = await read_state(node)

@@ -140,7 +140,7 @@ async def test_one_key_gets_its_exact_expiry_time_on_request():
             assert (entry.value, entry.expires_at, "--with-expiry" in done.stderr) == ("right", expiry, not options)
         await node.kv.put("k", "brief", ttl=0.01)
         await node.kv.put("k", "live")
-        await asyncio.sleep(0.02)
+        await asyncio.sleep(0.02)  # beyond the TTL
         failed = await command(node, "restore", "k", "--with-expiry")
         assert (failed.exit_code, await read_all(node)) == (1, {"k": "live"})
 
@@ -156,7 +156,7 @@ async def test_an_overwrite_reports_a_value_that_no_journal_has_seen(tmp_path, m
         await asyncio.sleep(0.01)  # a journal reports its times in milliseconds
         since = time.time()
         await a.kv.put_many({"u/1": "wrong", "u/new": "x"})
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # so that the journal restarts in a later millisecond
         async with Node(settings) as b:
             await agree(a, b)
             done = await command(b, "restore", "--prefix=u/", f"--since={since}", "--overwrite")
@@ -170,7 +170,7 @@ async def test_a_gap_after_the_period_leaves_an_undo_complete(monkeypatch):
         await node.kv.delete("u/1")
         await asyncio.sleep(1.1)  # a write counts as missed up to a second before a gap
         until = time.time()
-        await asyncio.sleep(0.01)
+        await asyncio.sleep(0.01)  # so that the gap begins in a later millisecond
         for value in bytes(600_000), "small":
             await node.kv.put("too large for the journal", value)
         assert (await restore(node, "1h", "--dry-run"))[0] == 6

@@ -571,8 +571,8 @@ async def test_a_client_that_was_not_closed_stops_watching_its_node(kind) -> Non
         client = client_of(kind, node.client_address)
         while not count_clients(node):
             await client.status()
-            await asyncio.sleep(0.02)
+            await asyncio.sleep(0.02)  # lets virtual time pass
         del client
         while count_clients(node):
             gc.collect()
-            await asyncio.sleep(4 * node_choice.CHECK_INTERVAL)
+            await asyncio.sleep(4 * node_choice.CHECK_INTERVAL)  # a full collection is too slow for frequent polls

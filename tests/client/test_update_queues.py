@@ -72,7 +72,7 @@ async def test_updates_keep_their_turns_while_those_ahead_succeed(client):
 
     async def add_slowly(number):
         seen.append(number)
-        return await asyncio.sleep(0.2, number + 1)
+        return await asyncio.sleep(0.2, number + 1)  # all 40 take more than half of `retry_for`
 
     updates = (client.kv.update("n", add_slowly, default=0, retry_for=10) for _ in range(40))
     await asyncio.gather(*updates, return_exceptions=True)  # the last may run out of time
@@ -84,7 +84,7 @@ async def test_slow_functions_that_decline_to_write_run_concurrently(client):
 
     async def decline(_):
         steps.append("begin")
-        await asyncio.sleep(0.3)
+        await asyncio.sleep(0.3)  # only several functions together exceed the limit
         steps.append("end")
         raise LookupError
 

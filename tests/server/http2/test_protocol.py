@@ -216,7 +216,7 @@ async def test_a_daemon_keeps_the_documented_times_of_its_connections(engine):
                 client.send(frame(PING, payload=bytes(8)))
                 await client.read_until(lambda count=count: len(client.find(PING, ACK)) == count)
                 assert not client.is_closed
-                await asyncio.sleep(1)
+                await asyncio.sleep(1)  # the ping interval under test
 
     async with cluster(1) as [node]:
         unopened, silent, _ = await asyncio.gather(measure_lifetime(False), measure_lifetime(True), ping_each_second())
