@@ -21,7 +21,7 @@ import grpc
 from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
-from bench.results import Benchmark, Measurement, at_least, at_most, repeated
+from bench.results import Benchmark, Measurement, at_least, at_most, divide_by_median, repeated
 from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 
@@ -118,20 +118,20 @@ async def _measure() -> list[Measurement]:
         theirs = await _measure_system(ETCD, server, EtcdClient)
     async with _run_strict_site() as server:
         ours = await _measure_system(STRICT, server, _StockClient)
-    return [
-        *ours,
-        *theirs,
-        Measurement(f"{RATE}: ratio", "x etcd", [ours[0].median / theirs[0].median], at_least(0.5), who=STRICT),
-        Measurement(f"{PAUSE}: ratio", "x etcd", [ours[-1].median / theirs[-1].median], at_most(1), who=STRICT),
-    ]
+    return [*ours, *theirs]
 
 
-def _run_once() -> list[Measurement]:
+def _run(runs: int) -> list[Measurement]:
     try:
-        return run_loop(_measure())
+        lines = repeated(lambda: run_loop(_measure()))(runs)
     except programs.Missing as missing:
         print(f"strict is skipped: {missing}", file=sys.stderr)
         return []
+    values = {(line.what, line.who): line.values for line in lines}
+    for name, target in ((RATE, at_least(0.5)), (PAUSE, at_most(1))):
+        ratios = divide_by_median(values[name, STRICT], values[name, ETCD])
+        lines.append(Measurement(f"{name}: ratio", "x etcd", ratios, target, who=STRICT))
+    return lines
 
 
-BENCHMARK = Benchmark("strict", "strict conditions with many writers, and with a hung member", repeated(_run_once))
+BENCHMARK = Benchmark("strict", "strict conditions with many writers, and with a hung member", _run)
