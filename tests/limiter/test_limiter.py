@@ -48,6 +48,12 @@ def open_limiter(address, **options):
     return Client(address).counter.limiter(timeout=CALL_TIMEOUT, **options)
 
 
+def hit_busily(limiter, count):
+    """Return whether all hits were admitted. On a slow network, one thread stays below the rate of a busy process."""
+    with ThreadPoolExecutor(4) as pool:
+        return all(pool.map(lambda _: limiter.hit("k", 10**6, YEAR), range(count)))
+
+
 def count_writes(node):
     return max(node.status().coverage.values())
 
@@ -68,7 +74,7 @@ def test_limiters_plain_calls_and_the_node_itself_share_an_exact_limit(node, sli
 
 def test_a_busy_limiter_batches_its_hits_and_reports_the_last_ones_at_close(node):
     with open_limiter(node.client_address, prefix="ip/") as limiter:
-        assert all(limiter.hit("k", 10**6, YEAR) for _ in range(5_000))
+        assert hit_busily(limiter, 5_000)
     assert node.counter.get("ip/k", window=YEAR) == 5_000
     assert count_writes(node) < 2_500
     with pytest.raises(GossipError, match="closed"):
@@ -109,7 +115,7 @@ def test_a_hit_that_interrupts_another_one_counts_too(node, monkeypatch):
 
     monkeypatch.setattr(ledger, "check_rate_limit", interrupt)
     with open_limiter(node.client_address) as limiter:
-        assert all(limiter.hit("k", 10**6, YEAR) for _ in range(2_000))
+        assert hit_busily(limiter, 2_000)
     assert (len(nested), node.counter.get("k", window=YEAR)) == (1, 2_001)
 
 
