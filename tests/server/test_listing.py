@@ -11,11 +11,12 @@ from gossip_grpc.client import AsyncClient
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.server import running_node
 from tests.support.timing import IS_VIRTUAL
+from tests.virtual.network import MAX_DELAYS, network
 
 KEYS = 600
 
 
-async def write_for_ever(node: Node) -> None:
+async def write_for_ever(node: Node, pause: float = MAX_DELAYS[0]) -> None:
     """Keep putting and deleting keys between the stable ones, yielding to other tasks."""
     rng = random.Random(1)
     while True:
@@ -25,7 +26,7 @@ async def write_for_ever(node: Node) -> None:
         await node.set.add("s", key)
         await node.set.remove("s", f"{rng.randrange(KEYS):05}{rng.choice('abc')}")
         # Virtual time hardly passes in a busy loop, so a page would take thousands of writes.
-        await asyncio.sleep(0.001 if IS_VIRTUAL and rng.random() < 0.1 else 0)
+        await asyncio.sleep(pause if IS_VIRTUAL and rng.random() < 0.1 else 0)
 
 
 @pytest.mark.parametrize("page_size", [7, 200, 10_000])
@@ -35,7 +36,9 @@ async def test_stable_keys_are_listed_once_during_concurrent_writes(
     monkeypatch.setattr(running_node, "LIST_BATCH_SIZE", 50)
     lasting = [f"{number:05}" for number in range(KEYS)]
     await node.kv.put_many((key, "v") for key in lasting)
-    writing = asyncio.create_task(write_for_ever(node))
+    # No write can interrupt a page of one batch, so a slower network needs no more writes per page.
+    pause = network.max_delay if page_size < running_node.LIST_BATCH_SIZE else MAX_DELAYS[0]
+    writing = asyncio.create_task(write_for_ever(node, pause))
     async with AsyncClient(node.client_address) as client:
         listed = [entry.key async for entry in client.kv.list(page_size=page_size)]
     assert not writing.done()

@@ -23,6 +23,7 @@ class Network:
         udp_sockets: the socket of each bound UDP port.
         connections: the open connections of gRPC.
         handshakes: the connections of gRPC that are being opened through a proxy.
+        max_delay: the seconds that a message can take with this seed.
         trace: a hash of the time and the call of every message so far.
     """
 
@@ -33,12 +34,12 @@ class Network:
         self.listeners, self.connections, self._cuts = {}, [], set()
         self.udp_sockets, self.handshakes = {}, {}
         self.trace, self.message_count = hashlib.sha256(), 0
-        self._random, self._max_delay = random.Random(f"delays {seed}"), MAX_DELAYS[seed % len(MAX_DELAYS)]
+        self._random, self.max_delay = random.Random(f"delays {seed}"), MAX_DELAYS[seed % len(MAX_DELAYS)]
         self._ports = itertools.count(33_000)
 
     def draw_delay(self):
         """Most messages are fast, and a few are late."""
-        return MIN_DELAY + self._max_delay * self._random.random() ** 8
+        return MIN_DELAY + self.max_delay * self._random.random() ** 8
 
     def record_message(self, description):
         self.message_count += 1
