@@ -1,6 +1,8 @@
 """The commands of the backup CronJobs, without Kubernetes: only a scheduled Job discards a scheduled backup."""
 
 import os
+import signal
+import socket
 import subprocess
 import sys
 import time
@@ -11,8 +13,10 @@ import yaml
 
 from gossip_grpc import BlockingNode
 from gossip_grpc.storage import copies
-from tests.support.nodes import config
+from tests.support.nodes import DEADLINE, config
 from tests.support.releases import ROOT
+
+PATH = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
 
 
 def read_command(source):
@@ -31,7 +35,7 @@ def test_a_backup_on_demand_keeps_the_scheduled_one(source, tmp_path):
         node.kv.put(f"job/{len(jobs)}", "x")
         jobs.append(name)
         variables = {"JOB_NAME": name, "GOSSIP_ADDRESS": node.client_address, "TZ": noon, "LC_ALL": "C"}
-        variables["PATH"] = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
+        variables["PATH"] = PATH
         subprocess.check_call([word.replace("/backups", str(tmp_path)) for word in read_command(source)], env=variables)
         return {
             file.name.partition("day")[2]: jobs[len(list(copies.read_stored_records(file, "job/"))) - 1]
@@ -46,3 +50,15 @@ def test_a_backup_on_demand_keeps_the_scheduled_one(source, tmp_path):
         for name in "backup-now", time.strftime("shop-backup-%Y%m%d"):
             assert run_job(name) == {".db": name, "-earlier.db": scheduled[0]}
         assert run_job(scheduled[1]) == {".db": scheduled[1]}
+
+
+@pytest.mark.real
+def test_a_terminated_job_stops_its_backup_and_leaves_no_file(tmp_path):
+    command = [word.replace("/backups", str(tmp_path)) for word in read_command("chart")]
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        silent.settimeout(DEADLINE)
+        variables = {"PATH": PATH, "GOSSIP_ADDRESS": f"127.0.0.1:{silent.getsockname()[1]}"}
+        with subprocess.Popen(command, env=variables) as job, silent.accept()[0]:
+            assert list(tmp_path.iterdir())
+            job.terminate()
+            assert (job.wait(DEADLINE), list(tmp_path.iterdir())) == (128 + signal.SIGTERM, [])

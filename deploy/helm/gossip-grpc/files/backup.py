@@ -1,6 +1,7 @@
 """The command of the backup CronJob. The image has no shell, and may be older than the chart."""
 
 import os
+import signal
 import subprocess
 import sys
 import time
@@ -18,8 +19,10 @@ earlier, new = latest.with_stem(f"{latest.stem}-earlier"), folder / f".{latest.n
 must_keep = not is_scheduled and latest.exists() and not earlier.exists()
 
 # With --force, the command also rejects a node that has never synced. The file appears only when it is complete.
-if code := subprocess.call(["gossip-grpc", "backup", "--force", new if must_keep else latest]):
-    sys.exit(code)
+backup = subprocess.Popen(["gossip-grpc", "backup", "--force", new if must_keep else latest])
+signal.signal(signal.SIGTERM, lambda *_: backup.terminate())  # PID 1 ignores a signal that has no handler
+if code := backup.wait():
+    sys.exit(code if code > 0 else 128 - code)
 if must_keep:
     if not earlier.exists():  # another Job may have been faster
         latest.rename(earlier)
