@@ -14,6 +14,7 @@ from typing import IO
 
 from gossip_grpc.common.input_files import rewind_stream
 from gossip_grpc.errors import ConfigError
+from gossip_grpc.platforms.files import sqlite_uri
 from gossip_grpc.storage import files, schema
 from gossip_grpc.storage.checkpoints import has_log_marker
 from gossip_grpc.storage.schema import Head
@@ -59,11 +60,16 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
     """Check that a node's own `state.db` has not been separated from its log. Returns a warning if that is unknown.
 
     Raises:
-        ConfigError: it has, and `allow_missing` is false.
+        ConfigError: it has, and `allow_missing` is false; or the log is older than the database.
     """
     with database.open("rb") as file:
         header = file.read(_HEADER_BYTES)
-    if header[_JOURNAL_MODE_BYTE] != b"\x02" or _has_frames(files.wal_path(database)):
+    if (has_log := _has_frames(log := files.wal_path(database))) and _is_newer_than_log(database):
+        raise ConfigError(
+            f"FILE: {log} is from an earlier copy than {label}, and would undo later writes. Copy both files again, or "
+            "move the log away if the original has none"
+        )
+    if header[_JOURNAL_MODE_BYTE] != b"\x02" or has_log:
         return ""
     with contextlib.closing(files.connect_to_read(database)) as connection:
         is_complete_copy = has_log_marker(connection)
@@ -93,6 +99,18 @@ def _has_frames(log: Path) -> bool:
     with log.open("rb") as file:
         start = file.read(_LOG_HEADER_BYTES + _MIN_PAGE_BYTES)
     return start.startswith(_LOG_MAGIC) and len(start) == _LOG_HEADER_BYTES + _MIN_PAGE_BYTES
+
+
+def _is_newer_than_log(database: Path) -> bool:
+    """SQLite applies any log that lies beside a database. Each commit has the running time, which never decreases."""
+    try:
+        # This comes first, so that a running node's commits in between can only make the log newer.
+        with contextlib.closing(sqlite3.connect(f"{sqlite_uri(database)}?immutable=1", uri=True)) as bare:
+            merged = schema.read_head(bare)
+        with contextlib.closing(files.connect_to_read(database)) as whole:
+            return merged.running_milliseconds > schema.read_head(whole).running_milliseconds
+    except (sqlite3.Error, ValueError):  # during a checkpoint, the database is readable only with its log
+        return False
 
 
 def mark_in_use(connection: sqlite3.Connection) -> None:

@@ -1,12 +1,15 @@
 """The marker that tells a database with its log from one without."""
 
+import asyncio
+import shutil
 import sqlite3
 from contextlib import closing
 
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.storage import schema, writer
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.storage import copies, schema, writer
 from gossip_grpc.storage.checkpoints import has_log_marker
 from tests.support.nodes import config
 
@@ -43,3 +46,17 @@ async def test_another_programs_checkpoint_leaves_no_marker_in_a_database_that_l
                     other.execute("COMMIT")
                 await node.kv.put(f"later/{number}", "v")
                 assert (looks_complete_without_log(database), has_log_marker(other)) == (False, True)
+
+
+async def test_a_log_that_an_earlier_copy_has_left_is_rejected(tmp_path):
+    async with Node(config(data_dir=str(source := tmp_path / "node"))) as node:
+        await node.kv.put("k", "Monday")
+        shutil.copy(source / "state.db-wal", tmp_path)
+        await asyncio.sleep(0.01)  # a commit has its time in milliseconds
+        await node.kv.put("k", "Tuesday")
+    shutil.copy(source / "state.db", tmp_path)  # a stopped node has no log
+    with pytest.raises(ConfigError, match="from an earlier copy"):
+        copies.restore(tmp_path / "state.db", tmp_path / "restored")
+    (tmp_path / "state.db-wal").unlink()
+    copies.restore(tmp_path / "state.db", tmp_path / "restored")
+    assert [each.record.content for each in copies.read_stored_records(tmp_path / "restored", "k")] == ["Tuesday"]
