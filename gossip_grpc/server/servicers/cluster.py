@@ -32,7 +32,7 @@ from gossip_grpc.peers.pings import ping, ping_timeout
 from gossip_grpc.platforms.process_data import resident_bytes
 from gossip_grpc.server.copies.unconfirmed import encode_unconfirmed
 from gossip_grpc.server.diagnostics import diagnosis
-from gossip_grpc.server.diagnostics.conditions import has_linearizable_conditions
+from gossip_grpc.server.diagnostics.conditions import has_linearizable_conditions, list_absent_members
 from gossip_grpc.server.diagnostics.health import count_members, health_of
 from gossip_grpc.server.diagnostics.majority import describe_majority_problem
 from gossip_grpc.server.diagnostics.problems import list_problems
@@ -96,7 +96,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             deciding_member=engine.conditions.order.select_member() if engine.ready else "",
             has_strict_conditions=engine.conditions.is_enforced and not engine.conditions.rules.list_lenient_members(),
             has_linearizable_conditions=has_linearizable_conditions(engine),
-            absent_members=engine.list_absent_members(),
+            absent_members=list_absent_members(engine),
             majority_problem=describe_majority_problem(engine),
             clock=store.clock.time,
             orders_by_time=engine.view.write_order.is_by_time,
@@ -242,7 +242,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ClusterServiceForgetMemberRequest, context: Any
     ) -> cluster_pb2.ClusterServiceForgetMemberResponse:
         node = self._node
-        if request.node_id not in node.engine.list_absent_members():  # these may have been reaped
+        counted = *list_absent_members(node.engine), *node.engine.conditions.rules.view.asked
+        if request.node_id not in counted:  # these may have been reaped
             members.find_member(node.engine, request.node_id)
         node.driver.step(partial(node.engine.forget_member, request.node_id))
         return cluster_pb2.ClusterServiceForgetMemberResponse()

@@ -1,0 +1,23 @@
+"""Strict voters keep their votes after a graceful stop, so an operator must be able to remove them."""
+
+import pytest
+
+from tests.cli.test_recovery_properties import run
+from tests.support.nodes import cluster, until
+
+
+@pytest.mark.parametrize("is_reaped", [False, True])
+@pytest.mark.parametrize("arguments", [["--absent"], ["n1", "n2"]], ids=["absent", "by name"])
+async def test_the_last_voter_writes_again_once_the_stopped_ones_are_forgotten(arguments, is_reaped):
+    async with cluster(3, strict_conditions="on", **({"reap_after": 1} if is_reaped else {})) as nodes:
+        await until(lambda: all(node.engine.conditions.rules.has_vote() for node in nodes))
+        last = nodes[0]
+        for node in nodes[1:]:
+            assert not (await last.status()).absent_members  # one voter may be restarting
+            await node.stop()
+            await until(lambda name=node.config.node_id: name not in last.engine.conditions.rules.view.running)
+        await until(lambda: not is_reaped or len(last.engine.store.members()) == 1)
+        for argument in arguments:
+            done = await run("members", "forget", argument, "--address", last.client_address)
+            assert "is forgotten" in done.stdout, done.output
+        await last.kv.create("k", "v")
