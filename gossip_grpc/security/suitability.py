@@ -28,9 +28,30 @@ def list_flaws(credentials: Credentials, peer_names: Sequence[str]) -> Iterator[
         yield "has expired"
     if leaf.not_valid_before_utc > now:
         yield "is not valid yet"
-    if peer_names and not _is_trusted(leaf, intermediates, x509.load_pem_x509_certificates(credentials.authorities)):
+    authorities = x509.load_pem_x509_certificates(credentials.authorities) if credentials.authorities else []
+    if peer_names and not _is_trusted(leaf, intermediates, authorities):
         yield "is from no CA in peer_tls_ca, or lacks an intermediate certificate"
+    elif _needs_invalid_issuer(leaf, intermediates, authorities, is_for_peers=bool(peer_names)):
+        yield "has an intermediate certificate or a CA that is outside its validity"
     yield from _list_extension_flaws(leaf, peer_names)
+
+
+def _needs_invalid_issuer(
+    leaf: x509.Certificate,
+    intermediates: Sequence[x509.Certificate],
+    authorities: Sequence[x509.Certificate],
+    *,
+    is_for_peers: bool,
+) -> bool:
+    if is_for_peers:
+        return not _is_trusted(leaf, _select_valid(intermediates), _select_valid(authorities))
+    # Clients have their own roots, so they may not need the rest of the chain.
+    issuers = [each for each in intermediates if each.issuer != each.subject and _has_issued(each, leaf)]
+    return any(needed and not _select_valid(needed) for needed in (issuers, authorities))
+
+
+def _select_valid(certificates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    return [each for each in certificates if each.not_valid_before_utc <= datetime.now(UTC) <= each.not_valid_after_utc]
 
 
 def _list_extension_flaws(leaf: x509.Certificate, peer_names: Sequence[str]) -> Iterator[str]:

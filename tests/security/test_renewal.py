@@ -20,15 +20,19 @@ CA_KEY, NODE_KEY = (ec.generate_private_key(ec.SECP256R1()) for _ in range(2))
 BOTH = Purpose.SERVER_AUTH, Purpose.CLIENT_AUTH
 
 
-def issue(key=NODE_KEY, signer=CA_KEY, names=("nodes", "a.nodes"), purposes=BOTH, first_day=-1):
+def issue(
+    key=NODE_KEY, *, signer=CA_KEY, names=("nodes", "a.nodes"), purposes=BOTH, first_day=-1, subject="node", issuer="ca"
+):
     """A certificate and its key, in one file."""
     start, name = datetime.now(UTC) + timedelta(first_day), x509.Name.from_rfc4514_string
-    subject = name("CN=ca" if key is CA_KEY else "CN=node")
+    subject = "ca" if key is CA_KEY else subject
     certificate = (
-        x509.CertificateBuilder(name("CN=ca"), subject, key.public_key(), x509.random_serial_number())
+        x509.CertificateBuilder(
+            name(f"CN={issuer}"), name(f"CN={subject}"), key.public_key(), x509.random_serial_number()
+        )
         .not_valid_before(start)
         .not_valid_after(start + timedelta(90))
-        .add_extension(x509.BasicConstraints(key is CA_KEY, None), critical=True)
+        .add_extension(x509.BasicConstraints(subject != "node", None), critical=True)
         .add_extension(x509.SubjectAlternativeName(map(x509.DNSName, names)), critical=False)
         .add_extension(x509.ExtendedKeyUsage(purposes), critical=False)
         .sign(signer, hashes.SHA256())
@@ -69,6 +73,27 @@ async def test_all_listeners_keep_their_certificate_if_one_cannot_use_the_new_on
         write(tmp_path / "node.pem", issue(ec.generate_private_key(ec.SECP384R1())))
         await until(lambda: certificates.peers.current != before[0] and certificates.clients.current != before[1])
         await until(lambda: not node.background.rejected_files)
+
+
+@pytest.mark.parametrize("expired", ["CA", "intermediate"])
+@pytest.mark.parametrize("port", ["peer", "client"])
+async def test_a_chain_needs_valid_issuers_but_may_have_expired_spares(tmp_path, expired, port):
+    middle = ec.generate_private_key(ec.SECP256R1())
+    leaf = issue(signer=middle, issuer="middle")
+    issuers = {"CA": {"key": CA_KEY}, "intermediate": {"key": middle, "subject": "middle"}}
+    ca = write(tmp_path / "ca.pem", issue(**issuers["CA"]))
+    own = write(tmp_path / "node.pem", leaf + issue(**issuers["intermediate"]))
+    file, start = (tmp_path / "ca.pem", "") if expired == "CA" else (tmp_path / "node.pem", leaf)
+    files = {f"{port}_tls_cert": own, f"{port}_tls_key": own, f"{port}_tls_ca": ca}
+    files |= {"peer_tls_name": "nodes"} if port == "peer" else {}
+    async with Node(config(**files)) as node:
+        watched = getattr(node.running.certificates, f"{port}s")
+        before, outdated = watched.current, issue(**issuers[expired], first_day=-100)
+        write(file, start + outdated)
+        await until(lambda: node.background.rejected_files or watched.current != before)
+        assert "outside its validity" in " ".join((await node.status()).problems)
+        write(file, start + issue(**issuers[expired]) + outdated)
+        await until(lambda: watched.current != before)
 
 
 async def test_a_type_of_key_that_is_in_use_can_be_renewed(tmp_path):
