@@ -240,8 +240,8 @@ def _unfold_generations(connection: sqlite3.Connection, origins: Mapping[int, Or
     everything = pack(2**64 - 1)
     connection.execute("ALTER TABLE origins ADD COLUMN lost TEXT NOT NULL DEFAULT '[]'")
     connection.executemany(
-        "UPDATE origins SET sequence = ?1, above = '[]', context = ?1 WHERE id = ?2",
-        [(everything, number) for number in ended],
+        "UPDATE origins SET sequence = ?, above = '[]', context = ? WHERE id = ?",
+        [(everything, everything, number) for number in ended],
     )
     connection.execute("DROP TABLE folded")
     head = read_head(connection)

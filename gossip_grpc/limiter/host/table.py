@@ -44,9 +44,9 @@ _SCHEMA = (
 )
 
 # `observe` stands in for RETURNING, which is slower, and missing from the SQLite of RHEL 9.
-_ADD = """INSERT INTO hits VALUES (?1, ?2, ?3, ?4, ?4, 0, ?5, 0) ON CONFLICT (length, number, key) DO UPDATE
-SET total = min(total + ?4, 0x7fffffffffffffff), unsent = min(unsent + ?4, 0x7fffffffffffffff), quota = ?5
-WHERE observe(total, unsent) IS NULL"""
+_ADD = """INSERT INTO hits VALUES (?, ?, ?, ?, ?, 0, ?, 0) ON CONFLICT (length, number, key) DO UPDATE
+SET total = min(total + excluded.total, 0x7fffffffffffffff), unsent = min(unsent + excluded.unsent, 0x7fffffffffffffff),
+quota = excluded.quota WHERE observe(total, unsent) IS NULL"""
 
 _REAL_TIME = "(julianday('now') - 2440587.5) * 86400"
 
@@ -157,7 +157,8 @@ class HitTable:
         observed = self._observed
         observed.clear()
         self._own_hits += 1
-        self.database.cursor.execute(_ADD, values)
+        length, number, key, amount, quota = values
+        self.database.cursor.execute(_ADD, (length, number, key, amount, amount, quota))
         total, unsent = found = observed.popitem() if observed else (0, 0)
         if type(total) is not int or type(unsent) is not int:
             raise CorruptTableError("a count is not a number")
@@ -229,9 +230,9 @@ class HitTable:
             if age > ((length, number) in self._swept):
                 with self.use_reserve(db):  # rebalancing can take a page
                     if db.execute(
-                        "DELETE FROM hits WHERE length = ?1 AND number = ?2 AND key IN"
-                        " (SELECT key FROM hits WHERE length = ?1 AND number = ?2 AND sliding < ?3 LIMIT ?4)",
-                        (length, number, age, ROWS_PER_BATCH),
+                        "DELETE FROM hits WHERE length = ? AND number = ? AND key IN"
+                        " (SELECT key FROM hits WHERE length = ? AND number = ? AND sliding < ? LIMIT ?)",
+                        (length, number, length, number, age, ROWS_PER_BATCH),
                     ).rowcount:
                         return True
                 self._swept.add((length, number))
