@@ -40,19 +40,14 @@ CRASHED = "Fatal Python error: Segmentation fault"
 
 
 async def output(node: Node, *arguments: str, until: str | None = None, **variables: str) -> str:
-    """All that a program prints, on stderr too; or the first line that begins so, of a program that goes on.
-
-    gRPC crashes a few children of a node, or of a host without hooks (docs/python.md). Then the program runs again.
-    """
-    for _ in range(6):
-        printed = ""
-        async with python(node, *arguments, PYTHONFAULTHANDLER="1", **variables) as program:
-            assert program.stdout is not None
-            while CRASHED not in printed and (line := (await program.stdout.readline()).decode()):
-                if until is not None and line.startswith(until):
-                    return line
-                printed += line
-            if CRASHED not in printed:
-                assert (await program.wait(), until) == (0, None), printed
-                return printed
-    raise AssertionError("it has crashed each time")
+    """All that a program prints, on stderr too; or the first line that begins so, of a program that goes on."""
+    printed = ""
+    async with python(node, *arguments, PYTHONFAULTHANDLER="1", **variables) as program:
+        assert program.stdout is not None
+        while line := (await program.stdout.readline()).decode():
+            if until is not None and line.startswith(until):
+                return line
+            printed += line
+            assert CRASHED not in line, printed  # a server would replace its crashed worker, and hide the crash
+        assert (await program.wait(), until) == (0, None), printed
+        return printed
