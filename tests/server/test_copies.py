@@ -13,6 +13,7 @@ import pytest
 from gossip_grpc import AsyncClient, DeadlineError, Node, SessionLostError, UnavailableError
 from gossip_grpc.client import Copy, Session
 from gossip_grpc.core.copies.retirement import Retirements
+from gossip_grpc.core.copies.unconfirmed import ProgressQuery
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.core.node import leaving
 from gossip_grpc.core.sites import bridge_finder
@@ -351,3 +352,15 @@ async def test_a_member_that_cannot_confirm_yet_declines_without_a_failure_and_i
         with patch.object(Retirements, "may_confirm", side_effect=chain([False], repeat(True))):
             assert await a.wait_for_copies(timeout=CALL_TIMEOUT) == [Copy("n1", "", "memory")]
         assert b.driver.background.failures["running queries"].count == 0
+
+
+@pytest.mark.parametrize("is_malformed", [False, True])
+async def test_a_members_report_of_progress_counts_unless_it_is_malformed(monkeypatch, is_malformed):
+    async def report(_self, query, _writes):
+        return b"\xff" if is_malformed else query.payload.data
+
+    monkeypatch.setattr(requests.CopyRequests, "_report_progress", report)
+    async with cluster(2) as (a, _):
+        asking = requests.CopyRequests(a.driver, None, a.sessions, a.running.queries)
+        ends = (Dot(a.engine.store.origin, 1),)
+        assert (await asking.ask_for_progress(ProgressQuery("n1", ends))).complete == (() if is_malformed else ends)

@@ -11,8 +11,11 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.core.model.records import Kind
 from gossip_grpc.storage import files, writer
+from tests.storage.test_storage import followed
 from tests.support.nodes import agree, config, settle, silence, until
+from tests.support.processes import DEADLINE
 
 
 @contextlib.asynccontextmanager
@@ -69,6 +72,38 @@ async def test_memory_writes_share_a_commit_after_a_burst_and_replicate_only_onc
             for number in range(writer.MAX_PACED_SEQUENCES):
                 await a.kv.put(f"k{number}", "v", durability="memory")
         await until(lambda: b.engine.store.registers.get("held"))
+
+
+def submit_write(node):
+    node.store.write(Kind.REGISTER, "key", "v", 0)
+    return node.submit()
+
+
+async def test_later_writes_do_not_postpone_a_commit(tmp_path):
+    async with followed(tmp_path / "d") as node, asyncio.timeout(DEADLINE):
+        await node.storage.wait_saved(submit_write(node))
+        first = submit_write(node)
+        while node.storage.saved_ticket < first:
+            submit_write(node)
+            await asyncio.sleep(writer.COMMIT_DELAY / 3)
+
+
+@pytest.mark.timings(range(1))
+async def test_many_memory_writes_are_committed_without_waiting_for_the_pace(tmp_path):
+    async with followed(tmp_path / "d") as node:
+        await node.storage.wait_saved(submit_write(node))
+        tickets = [submit_write(node) for _ in range(writer.MAX_PACED_SEQUENCES + 1)]
+        node.storage.flush_paced()
+        await asyncio.wait_for(node.storage.wait_saved(tickets[-1], flush=False), writer.PACED_COMMIT_INTERVAL / 2)
+
+
+async def test_an_ordinary_commit_does_not_raise_the_reserve(tmp_path):
+    async with followed(tmp_path / "d") as node:
+        reserves = set()
+        for _ in range(3):
+            await node.storage.wait_saved(submit_write(node))
+            reserves.add(node.storage.reserve_of(node.store.origin))
+        assert len(reserves) == 1
 
 
 @pytest.mark.parametrize("has_reader", [False, True])

@@ -71,6 +71,20 @@ def test_writers_that_arrive_during_a_commit_enlarge_the_next_group() -> None:
     assert add_writer(group, 4) == MAX_WRITER_GAP
 
 
+def test_two_callers_are_not_delayed_by_the_writers_of_their_earlier_commits():
+    group = GroupCommit()
+    for ticket in range(1, 5):
+        assert [add_writer(group, ticket), add_writer(group, ticket)] == [0, 0]
+        group.start_commit(ticket)
+        group.end_commit(ticket, 0.0)
+
+
+def test_a_writer_of_any_change_in_the_running_commit_needs_no_further_commit():
+    group = GroupCommit()
+    group.start_commit(2)
+    assert add_writer(group, 1) == math.inf
+
+
 async def write_and_wait(node: Followed, key: str) -> None:
     node.store.write(Kind.REGISTER, key, "v", 0)
     await node.save()

@@ -3,6 +3,7 @@
 import asyncio
 import json
 from contextlib import AsyncExitStack
+from dataclasses import replace
 from types import SimpleNamespace
 
 import grpc
@@ -17,6 +18,7 @@ from gossip_grpc.server.fairness import clients, listing
 from gossip_grpc.server.fairness.clients import FORGET_AFTER, RATE_WINDOW, ClientTable
 from gossip_grpc.server.fleet import saturation
 from tests.cli.test_debug import cli
+from tests.security.test_security import Office
 from tests.support.callers import Caller
 from tests.support.nodes import cluster, config, until
 from tests.support.processes import DEADLINE
@@ -167,3 +169,13 @@ async def test_the_command_and_top_show_the_clients_of_the_whole_cluster():
     assert {row["node_id"] for row in json.loads(own)} == {"n0"}
     assert [line.split()[:2] for line in every.splitlines()] == [["NODE", "NAME"], ["n1", "shop@pod-7"]]
     assert "shop@pod-7" in top
+
+
+@pytest.mark.real
+async def test_the_list_names_a_clients_certificate_without_an_access_file(tmp_path):
+    office = Office(tmp_path)
+    ann = replace(office.issue("ann", "ann.test"), name="nodes.test")
+    async with Node(config("a", **office.settings("a"))) as node:
+        async with AsyncClient(node.client_address, security=ann) as client:
+            await client.status()
+        assert [each.credential for each in (await node.clients()).clients] == ["ann.test"]

@@ -1,6 +1,7 @@
 """The mechanisms that let a node serve a fleet of watchers. Each test counts, and fails without its mechanism."""
 
 import asyncio
+import time
 from contextlib import aclosing
 
 import pytest
@@ -64,6 +65,16 @@ async def test_only_many_watchers_pause_after_a_batch_and_they_share_it(node, mo
             await settle()
     messages = [message for each in watchers.messages for message in each]
     assert (len(messages), len(set(map(id, messages)))) == (count * messages_each, messages_each)
+
+
+async def test_a_lone_watcher_pauses_for_the_interval_that_it_has_asked_for(node):
+    request = kv_pb2.KeyValueServiceWatchRequest(allow_batches=True, batch_interval_milliseconds=100)
+    async with Watchers([servicers(node).kv.Watch(request, None)]) as watchers:
+        started = time.monotonic()
+        for key in "first", "second":
+            await node.kv.put(key, "on")
+            await watchers.wait_for(lambda message, key=key: f'"{key}"' in str(message))
+        assert time.monotonic() - started > 0.09
 
 
 def watch_web(node, count):
