@@ -9,22 +9,23 @@ import subprocess
 import sys
 import time
 from pathlib import Path
-from unittest.mock import patch
 
 import pytest
 from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
 from gossip_grpc.server.conditions import forwarding
-from gossip_grpc.testing import cluster
+from tests.support.nodes import blocking_cluster
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import lengthen
 
 
 @pytest.fixture(scope="module")
 def nodes():
-    # The tests read a forwarded write at the called node, without a session.
-    with patch.object(forwarding, "ARRIVAL_TIMEOUT", DEADLINE), cluster(2) as nodes:
+    with pytest.MonkeyPatch.context() as monkeypatch, blocking_cluster(2) as nodes:
+        # The tests read a forwarded write at the called node, without a session.
+        lengthen(monkeypatch, forwarding, "ARRIVAL_TIMEOUT")
         yield nodes
 
 
@@ -141,7 +142,7 @@ def test_wait_for_copies_needs_every_address_unless_it_has_a_session(nodes):
 
 
 def test_leave_with_wait_names_the_member_that_has_the_data():
-    with cluster(2) as (first, second):
+    with blocking_cluster(2) as (first, second):
         second.kv.put("sale", "1")
         result = run(second, "leave --wait")
         assert (result.exit_code, result.stderr) == (0, "")

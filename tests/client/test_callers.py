@@ -28,6 +28,7 @@ from gossip_grpc.watch import log
 from tests.client.facade import CALLERS, Facade, Running, running
 from tests.support.nodes import config, threads, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import lengthen
 
 
 @pytest.fixture(params=CALLERS)
@@ -312,7 +313,7 @@ async def test_a_channel_calls_the_instances_of_a_service(caller: Running) -> No
 
 
 async def test_a_channel_reports_an_invalid_name(api: Any, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.client.streaming.channels.VALIDATION_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, "gossip_grpc.client.streaming.channels.VALIDATION_TIMEOUT")
     for name in ("no name!", ""):
         with pytest.raises(InvalidArgumentError, match="service"):
             async with await api.channel(name):

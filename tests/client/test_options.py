@@ -21,6 +21,7 @@ from tests.client.fake_node import Fault, serving
 from tests.support.nodes import cluster, config
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import lengthen
 
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
@@ -101,7 +102,7 @@ async def test_the_session_of_an_upload_covers_the_writes_at_every_node(monkeypa
 async def test_the_first_burst_of_a_new_client_uses_the_pipeline(
     node: Node, addresses: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "STREAM_OPEN_WAIT", DEADLINE)
+    lengthen(monkeypatch, pipeline, "STREAM_OPEN_WAIT")
     add = create_autospec(pipeline.CallQueue.add, side_effect=pipeline.CallQueue.add)
     monkeypatch.setattr(pipeline.CallQueue, "add", add)
     async with AsyncClient([node.client_address, closed_port()][:addresses], shuffle=False) as client:

@@ -26,7 +26,7 @@ from tests.support import processes
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 both_clients = pytest.mark.parametrize("kind", [Client, AsyncClient])
 
@@ -137,8 +137,8 @@ async def test_a_put_moves_a_client_if_it_overrides_all_writes_that_the_other_no
 ) -> None:
     monkeypatch.setattr(node_choice, "CHECK_INTERVAL", 3600)
     monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.0)
-    monkeypatch.setattr(session_moves, "HANDOVER_TIMEOUT", DEADLINE)
-    monkeypatch.setattr(probes, "PROBE_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, session_moves, "HANDOVER_TIMEOUT")
+    lengthen(monkeypatch, probes, "PROBE_TIMEOUT")
     addresses = free_ports(2)
     async with (
         Node(config("alone", client_listen=addresses[0], join=(closed_port(),), bootstrap_window=0.1)) as alone,
@@ -169,7 +169,7 @@ async def test_a_client_does_not_move_while_a_call_is_under_way(
     monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.02)
-    monkeypatch.setattr(node_choice, "PARTITION_CONFIRMATION", 0.02)
+    shorten(monkeypatch, node_choice, "PARTITION_CONFIRMATION", 0.02)
     addresses, arrived, released = free_ports(2), asyncio.Event(), asyncio.Event()
 
     async def hold(*_: object) -> None:

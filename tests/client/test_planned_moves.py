@@ -17,7 +17,7 @@ from tests.client.balancer import balance
 from tests.client.facade import Facade
 from tests.support.nodes import agree, cluster, config, read_into, until
 from tests.support.processes import DEADLINE
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 
@@ -26,12 +26,12 @@ OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 def _hurry(monkeypatch):
     shorten(monkeypatch, node_choice, "CHECK_INTERVAL", 0.05)
     shorten(monkeypatch, stream_moves, "OVERLAP_PERIOD", 0.1)
-    monkeypatch.setattr(stream_moves, "TRIAL_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, stream_moves, "TRIAL_TIMEOUT")
     shorten(monkeypatch, stream_moves, "RENEWAL_RETRY_INTERVAL", 0.05)
     monkeypatch.setattr(connector, "CREDENTIALS_POLL_INTERVAL", 0.0)
     shorten(monkeypatch, certificates, "CREDENTIALS_POLL_INTERVAL", 0.05)
     for name in ("MIN_TOLERATED_DELAY", "MAX_TOLERATED_DELAY"):  # a busy machine must not cause a move
-        monkeypatch.setattr(heartbeats, name, DEADLINE)
+        lengthen(monkeypatch, heartbeats, name)
     shorten(monkeypatch, heartbeats, "MIN_HEARTBEAT_INTERVAL", 0.05)
     monkeypatch.setattr(heartbeats, "MIN_REBALANCED_CLIENTS", 1)
 

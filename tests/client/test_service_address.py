@@ -29,7 +29,7 @@ from tests.support import processes
 from tests.support.nodes import agree, cluster, config, read_into, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.support.timing import shorten
+from tests.support.timing import lengthen, shorten
 
 
 @pytest.fixture(params=[Client, AsyncClient])
@@ -349,7 +349,7 @@ async def test_a_client_without_a_monitor_redials_after_a_timeout(kind) -> None:
 
 async def test_an_expiring_connection_is_renewed_at_the_same_node(kind, monkeypatch) -> None:
     monkeypatch.setattr(heartbeats, "RECONNECT_AGE_RANGE", (0.0, 0.0))
-    monkeypatch.setattr(probes, "PROBE_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, probes, "PROBE_TIMEOUT")
     async with (
         cluster(2) as nodes,
         balance(*nodes) as service,

@@ -40,7 +40,7 @@ from gossip_grpc.client import Check, Instance
 from gossip_grpc.common import input_files
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.writing.writes import Writes
-from gossip_grpc.discovery import checks, instances
+from gossip_grpc.discovery import checks, definitions, instances
 from gossip_grpc.discovery.checks import UNCHECKED, CheckState
 from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
@@ -52,7 +52,7 @@ from tests.support.callers import Caller
 from tests.support.nodes import config, servicers, settle, until, wait_until
 from tests.support.ports import closed_port, stop_listening
 from tests.support.processes import DEADLINE, NodeProcess
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 from tests.web.test_http import ask as ask_http
 
 
@@ -977,7 +977,7 @@ async def test_a_fifo_as_the_services_file_is_rejected_and_a_later_file_is_loade
 async def test_a_hung_disk_is_logged_once_and_the_file_is_reloaded_afterwards(
     following: tuple[Node, Path], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossip_grpc.discovery.definitions.FILE_READ_TIMEOUT", 0.05, raising=False)
+    shorten(monkeypatch, "gossip_grpc.discovery.definitions.FILE_READ_TIMEOUT", 0.05)
     node, file = following
     answers, load, reads = threading.Event(), input_files.read_text, []
 
@@ -989,11 +989,11 @@ async def test_a_hung_disk_is_logged_once_and_the_file_is_reloaded_afterwards(
     monkeypatch.setattr(input_files, "read_text", hang)
     try:
         await until_logged(caplog, "reading it takes more than")
-        await asyncio.sleep(0.3)  # a few more polls of the file
+        await asyncio.sleep(5 * (definitions.FILE_POLL_INTERVAL + definitions.FILE_READ_TIMEOUT))  # more polls
         assert (logged(caplog, "reading it takes more than"), len(reads)) == (1, 1)
     finally:
         answers.set()
-    monkeypatch.setattr("gossip_grpc.discovery.definitions.FILE_READ_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, "gossip_grpc.discovery.definitions.FILE_READ_TIMEOUT")
     definitions_at(file, 'name = "db"\nport = 5433')
     await seen(node, "db", at(5433))
 

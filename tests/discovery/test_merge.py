@@ -8,14 +8,14 @@ from contextlib import AsyncExitStack, aclosing
 import pytest
 from click.testing import CliRunner
 
-from gossip_grpc import AsyncClient, Node, testing
+from gossip_grpc import AsyncClient, Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.discovery import instances, merge, registrations
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from tests.support.callers import Caller
-from tests.support.nodes import agree, cluster, config, read_into, servicers, until, wait_until
+from tests.support.nodes import agree, blocking_cluster, cluster, config, read_into, servicers, until, wait_until
 from tests.support.timing import shorten
 
 REMOTE = "192.0.2.7"
@@ -187,7 +187,7 @@ async def test_an_invalid_scope_is_rejected(node):
 
 
 def test_the_command_says_where_an_instance_stays_listed():
-    with testing.cluster(2) as (a, b):
+    with blocking_cluster(2) as (a, b):
 
         def deregister(*options):
             words = ["--address", a.client_address, "service", "deregister", "web", "80", "--host", REMOTE, *options]

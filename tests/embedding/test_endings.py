@@ -9,7 +9,8 @@ import pytest
 from gossip_grpc import BlockingNode, Node, testing
 from gossip_grpc.embedding import node as node_module
 from tests.support.nodes import config, until, wait_until
-from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.processes import NodeProcess
+from tests.support.timing import lengthen
 
 
 async def test_a_stopped_node_its_mirror_and_its_limiter_say_so_until_it_restarts():
@@ -35,7 +36,7 @@ def test_the_mirror_and_the_limiter_of_a_stopped_blocking_node_say_so():
 
 
 async def test_a_node_sends_its_buffered_increments_when_its_tasks_are_cancelled(monkeypatch):
-    monkeypatch.setattr(node_module, "EXIT_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, node_module, "EXIT_TIMEOUT")
     with testing.cluster(1) as (peer,):
         async with Node(config("job", join=(peer.peer_address,))) as node:
             await node.wait_ready()

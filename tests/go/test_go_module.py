@@ -10,9 +10,8 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc import testing
 from tests.conftest import skip_or_fail
-from tests.support.nodes import wait_until
+from tests.support.nodes import blocking_cluster, wait_until
 
 ROOT = Path(__file__).parents[2]
 MODULE = "github.com/gossip-grpc/gossip-grpc"
@@ -57,7 +56,7 @@ def test_a_service_in_another_module_gets_the_package_from_git_and_finds_its_pee
     run("go", "build", cwd=service)
 
     with (
-        testing.cluster(2) as nodes,
+        blocking_cluster(2) as nodes,
         nodes[1].register("shop", port=9090),
         log.open("w") as output,
         subprocess.Popen(service / "shop", env={"GOSSIP_ADDRESS": nodes[0].client_address}, stderr=output) as shop,

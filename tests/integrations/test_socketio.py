@@ -23,7 +23,7 @@ from tests.integrations.app_servers import eventually, serve
 from tests.support import processes
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 
 class ChatUser:
@@ -249,7 +249,7 @@ async def test_the_backlog_is_bounded_and_each_lost_message_is_logged(
 def test_an_async_manager_emits_from_one_short_event_loop_after_another(
     write_only: bool, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(managers, "EMIT_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, managers, "EMIT_TIMEOUT")
     shorten(monkeypatch, managers, "EXIT_TIMEOUT", 0.1)
     config = Config(node_id="late", peer_listen="127.0.0.1:0", client_listen=closed_port())
     client = AsyncClient(config.client_listen, timeout=CALL_TIMEOUT)
@@ -269,7 +269,7 @@ def test_an_async_manager_emits_from_one_short_event_loop_after_another(
 
 @pytest.mark.parametrize("ending", ["close", "aclose", "end of the loop"])
 def test_the_backlog_is_sent_before_a_manager_ends(ending: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(managers, "EXIT_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, managers, "EXIT_TIMEOUT")
     address = closed_port()
     node = BlockingNode(Config(node_id="late", peer_listen="127.0.0.1:0", client_listen=address))
     manager: Any = (GossipManager if ending == "close" else AsyncGossipManager)(address, timeout=DEADLINE)

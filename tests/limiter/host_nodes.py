@@ -4,6 +4,7 @@ import threading
 
 from gossip_grpc.host_node import node
 from gossip_grpc.limiter.host import holder
+from tests.support.timing import shorten
 
 
 def run_nodes_in_threads(monkeypatch):
@@ -13,4 +14,4 @@ def run_nodes_in_threads(monkeypatch):
         runner.run()
 
     monkeypatch.setattr(holder, "run_node_process", run)
-    monkeypatch.setattr(node, "BATCH_INTERVAL", 0.1)
+    shorten(monkeypatch, node, "BATCH_INTERVAL", 0.1)

@@ -18,6 +18,7 @@ from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import eventually
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
+from tests.support.timing import lengthen
 
 YEAR = 366 * 86_400
 KEY = "ann/3/366/day"
@@ -78,7 +79,7 @@ def backend(request, shared_node, tmp_path, monkeypatch, batch_early):
     monkeypatch.setattr(holder.NodeHolder, "_stand_by", lambda *_: None)
     monkeypatch.setattr(table, "NODE_SILENCE_TIMEOUT", 3_600)
     for module in ("allowances", "servicers.limiters"):  # a stalled test machine must not look like a hung limiter
-        monkeypatch.setattr(f"gossip_grpc.server.{module}.LEASE_PERIOD", DEADLINE)
+        lengthen(monkeypatch, f"gossip_grpc.server.{module}.LEASE_PERIOD")
     with ExitStack() as stack:
         yield Backend(request.param, shared_node, tmp_path, stack)
 

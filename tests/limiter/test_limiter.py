@@ -31,7 +31,7 @@ from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import eventually
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 YEAR = 366 * 86_400
 
@@ -39,7 +39,7 @@ YEAR = 366 * 86_400
 @pytest.fixture
 def node(monkeypatch):
     for module in (allowances, limiters):  # a stalled test machine must not look like a hung limiter
-        monkeypatch.setattr(module, "LEASE_PERIOD", DEADLINE)
+        lengthen(monkeypatch, module, "LEASE_PERIOD")
     with cluster(1) as (one,):
         yield one
 
@@ -195,8 +195,8 @@ def test_closing_reports_the_hits_of_an_outage_or_logs_their_loss(caplog, monkey
     assert (early.hit("k", 9, YEAR, 3).allowed, late.hit("k", 9, YEAR, 2).allowed) == (True, True)
     shorten(monkeypatch, reporter, "LAST_RETRY_PERIOD", 0.2)
     early.close()
-    monkeypatch.setattr(reporter, "LAST_RETRY_PERIOD", DEADLINE)
-    monkeypatch.setattr("gossip_grpc.limiter.node.backends.EXIT_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, reporter, "LAST_RETRY_PERIOD")
+    lengthen(monkeypatch, "gossip_grpc.limiter.node.backends.EXIT_TIMEOUT")
     with cluster(1, client_listen=address) as (node,):
         late.close()
         assert node.counter.get("k", window=YEAR) == 2

@@ -25,6 +25,7 @@ from gossip_grpc.peers.channels import PUSH, Channels
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from tests.support.nodes import until
 from tests.support.ports import closed_port, stop_listening
+from tests.support.timing import shorten
 
 SHORT_TIMEOUTS = PeerTimeouts(ping_interval=0.2, sender_ping_interval=0.2)
 
@@ -53,7 +54,7 @@ async def test_a_stream_on_a_dead_connection_fails_too() -> None:
 
 
 async def test_a_silent_pull_between_sites_lasts_until_its_peer_hangs(monkeypatch) -> None:
-    monkeypatch.setattr(channels, "MAX_UNCHECKED_SILENCE", 0.05)
+    shorten(monkeypatch, channels, "MAX_UNCHECKED_SILENCE", 0.05)
     async with peer() as (relay, _), opened(replace(WAN_TIMEOUTS, connect=1.5)) as made:
         messages = made.pull(relay.address, b"", WAN_TIMEOUTS.message)
         assert await anext(messages) == b"first"

@@ -32,9 +32,9 @@ from gossip_grpc.queries import asking, responders
 from gossip_grpc.queries.relay import QueryRelay
 from gossip_grpc.security import access
 from gossip_grpc.server.access.rights import PERMISSION_CHECKS
-from tests.support.nodes import agree, cluster, config, until, wait_for_links
+from tests.support.nodes import agree, blocking_cluster, cluster, config, until, wait_for_links
 from tests.support.processes import DEADLINE
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 
 def statuses(result: QueryResult) -> dict[str, str]:
@@ -73,7 +73,7 @@ async def test_each_member_runs_a_query_once_on_any_path(monkeypatch: pytest.Mon
                 await check_echo("on links")
                 if not sum(one.pop("/gossip.v1.PeerService/Query", 0) for one in calls):
                     break
-        monkeypatch.setattr(responders, "ANSWER_RETENTION", DEADLINE)
+        lengthen(monkeypatch, responders, "ANSWER_RETENTION")
         await check_echo(b"\xff" * MAX_PAYLOAD_BYTES)
         shorten(monkeypatch, asking, "RELAY_TIMEOUT", 0.1)
         monkeypatch.setattr(QueryRelay, "_flush_report", lambda *_: None)
@@ -235,7 +235,7 @@ def test_asking_and_responding_are_separate_permissions(entry: str, allowed: set
 
 
 async def test_a_running_node_joins_only_its_own_cluster(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.peers.new_seeds.CONTACT_TIMEOUT", DEADLINE)
+    lengthen(monkeypatch, "gossip_grpc.peers.new_seeds.CONTACT_TIMEOUT")
     async with (
         Node(config("a")) as a,
         Node(config("b")) as b,
@@ -257,7 +257,7 @@ async def test_a_running_node_joins_only_its_own_cluster(monkeypatch: pytest.Mon
 
 
 async def test_a_handler_that_stops_its_application_still_answers(monkeypatch):
-    monkeypatch.setattr("gossip_grpc.client.streaming.responders.CLOSE_GRACE", DEADLINE)
+    lengthen(monkeypatch, "gossip_grpc.client.streaming.responders.CLOSE_GRACE")
     async with cluster(1) as (node,):
         stop = asyncio.Event()
 
@@ -273,7 +273,7 @@ async def test_a_handler_that_stops_its_application_still_answers(monkeypatch):
 
 
 def test_a_blocking_handler_that_stops_its_application_still_answers(monkeypatch):
-    monkeypatch.setattr("gossip_grpc.client.streaming.responders.CLOSE_GRACE", DEADLINE)
+    lengthen(monkeypatch, "gossip_grpc.client.streaming.responders.CLOSE_GRACE")
     stop = threading.Event()
     with testing.cluster(1) as (node,), ThreadPoolExecutor() as pool:
         with node.query.respond("stop", lambda _: stop.set() or time.sleep(0.05) or "bye"):
@@ -301,7 +301,7 @@ def test_answers_are_received_while_a_callback_blocks(monkeypatch):
 
     monkeypatch.setattr("gossip_grpc.client.operations.queries.Answer", record_answer)
     with (
-        testing.cluster(2) as (a, b),
+        blocking_cluster(2) as (a, b),
         a.query.respond("q", lambda _: "first"),
         b.query.respond("q", lambda _: has_first.wait(DEADLINE) and "second"),
         Client(a.client_address) as client,

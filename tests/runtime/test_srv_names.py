@@ -11,14 +11,14 @@ from itertools import pairwise
 
 import pytest
 
-from gossip_grpc import AsyncClient, Client, Node, testing
+from gossip_grpc import AsyncClient, Client, Node
 from gossip_grpc.client.transport import srv_targets
 from gossip_grpc.errors import ConfigError, InvalidArgumentError, UnavailableError
 from gossip_grpc.peers import driver
 from gossip_grpc.runtime import srv_lookup
 from gossip_grpc.runtime.srv_lookup import look_up_srv
 from tests.conftest import skip_or_fail
-from tests.support.nodes import config, until, wait_until
+from tests.support.nodes import blocking_cluster, config, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 from tests.support.timing import shorten
@@ -103,7 +103,7 @@ async def test_a_node_joins_a_seed_that_is_published_later(dns):
 
 @pytest.mark.real
 def test_a_client_and_its_mirror_follow_replaced_nodes_without_keeping_their_channels(dns):
-    with testing.cluster(4) as nodes, Client(dns.name, timeout=DEADLINE) as client:
+    with blocking_cluster(4) as nodes, Client(dns.name, timeout=DEADLINE) as client:
         dns.publish(nodes[0].client_address)
         with client.kv.mirror("") as keys:
             for old, new in pairwise(nodes):
@@ -118,7 +118,7 @@ def test_a_client_and_its_mirror_follow_replaced_nodes_without_keeping_their_cha
 
 @pytest.mark.real
 def test_clients_that_do_not_shuffle_choose_the_same_node(dns):
-    with testing.cluster(2) as nodes:
+    with blocking_cluster(2) as nodes:
         dns.publish(*(addresses := [node.client_address for node in nodes]))
         for _ in range(8):
             with Client(dns.name, shuffle=False, timeout=DEADLINE) as client:
@@ -128,7 +128,7 @@ def test_clients_that_do_not_shuffle_choose_the_same_node(dns):
 
 @pytest.mark.real
 def test_clients_follow_weights_and_fail_over_by_priority(dns):
-    with testing.cluster(3) as (light, heavy, backup), ExitStack() as stack:
+    with blocking_cluster(3) as (light, heavy, backup), ExitStack() as stack:
 
         def publish(*ranks):
             ports = [node.client_address.rpartition(":")[2] for node in (light, heavy, backup)]
@@ -145,7 +145,7 @@ def test_clients_follow_weights_and_fail_over_by_priority(dns):
 
 @pytest.mark.real
 def test_a_client_fails_over_while_dns_is_down(dns, caplog):
-    with testing.cluster(2) as nodes, Client(dns.name, timeout=DEADLINE) as client:
+    with blocking_cluster(2) as nodes, Client(dns.name, timeout=DEADLINE) as client:
         dns.publish(*(node.client_address for node in nodes))
         first = client.status().node_id
         dns.stop()

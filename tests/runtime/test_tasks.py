@@ -13,11 +13,12 @@ from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.runtime import tasks
 from gossip_grpc.runtime.tasks import TaskSupervisor
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 
 @pytest.fixture(autouse=True)
 def soon(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(tasks, "RESTART_BACKOFF", Backoff(0.001, 10.0))
+    shorten(monkeypatch, tasks, "RESTART_BACKOFF", Backoff(0.001, 10.0))
 
 
 def failing(*outcomes: BaseException | None) -> tuple[Callable[[], Coroutine[Any, Any, None]], asyncio.Event]:

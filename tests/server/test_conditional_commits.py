@@ -11,6 +11,7 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.storage import schema
 from tests.support.nodes import cluster, config, settle, until
+from tests.support.timing import shorten
 
 
 @asynccontextmanager
@@ -64,7 +65,7 @@ async def test_without_the_setting_a_write_to_memory_waits_for_no_disk(tmp_path,
 
 
 async def test_a_voter_keeps_its_held_group_across_a_restart(tmp_path, monkeypatch):
-    monkeypatch.setattr("gossip_grpc.core.node.leaving.LEAVE_TIMEOUT", 0.0)
+    shorten(monkeypatch, "gossip_grpc.core.node.leaving.LEAVE_TIMEOUT", 0.0)
     stored = config(data_dir=str(tmp_path), strict_conditions="on")
     async with Node(stored) as node:
         await node.kv.create("first", "1")

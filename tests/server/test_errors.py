@@ -43,6 +43,7 @@ from tests.support.nodes import config, failing_disks
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 from tests.support.samples import member
+from tests.support.timing import shorten
 
 GET = "gossip.v1.KeyValueService/Get"
 PUT = "gossip.v1.KeyValueService/Put"
@@ -425,7 +426,7 @@ async def broken_disk(bench: Bench) -> AsyncIterator[None]:
     storage = bench.node.storage
     assert storage is not None
     await storage.wait_saved(storage.ticket)  # what the node wrote when it started
-    bench.monkeypatch.setattr(writer, "RETRY_INTERVAL", 0.01)
+    shorten(bench.monkeypatch, writer, "RETRY_INTERVAL", 0.01)
     with failing_disks():
         yield
 

@@ -27,7 +27,7 @@ from tests.storage.test_failing_disk import broken_disk
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE, NodeProcess
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 SERVICES = {
     "gossip.v1.ClusterService",
@@ -254,7 +254,7 @@ async def test_a_watch_outlives_the_age_of_its_connection() -> None:
 
 
 async def test_a_stopping_node_answers_a_write_that_waits_for_a_slow_disk(tmp_path, monkeypatch) -> None:
-    monkeypatch.setattr(bare_node, "BUSY_STOP_GRACE", DEADLINE)
+    lengthen(monkeypatch, bare_node, "BUSY_STOP_GRACE")
     async with (
         Node(config(data_dir=str(tmp_path))) as node,
         AsyncClient(node.client_address, timeout=CALL_TIMEOUT) as client,

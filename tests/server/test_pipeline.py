@@ -25,6 +25,7 @@ from gossip_grpc.server.transport.pipeline import PipelineServicer
 from tests.support.callers import Caller
 from tests.support.nodes import config
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 Frame = pipeline_pb2.PipelineServiceCallRequest
 Answers = pipeline_pb2.PipelineServiceCallResponse
@@ -247,7 +248,7 @@ async def test_a_node_asks_the_client_to_close_a_stream_and_serves_the_remaining
     servicer: Servicer, why: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     if why == "age":
-        monkeypatch.setattr(pipeline, "MAX_STREAM_AGE", 0.001)
+        shorten(monkeypatch, pipeline, "MAX_STREAM_AGE", 0.001)
     monkeypatch.setattr(pipeline, "MAX_STREAM_BYTES", 200)
     stream = Stream(servicer)
     async with aclosing(stream.responses):  # type: ignore[type-var]  # as above

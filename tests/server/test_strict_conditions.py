@@ -14,8 +14,9 @@ from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.storage.promises import add_promise, read_promise, write_held_records
 from gossip_grpc.storage.schema import Head, create_tables, read_head
 from gossip_grpc.wire.promises import decode_vote, decode_vote_request, encode_vote, encode_vote_request
-from tests.support.nodes import agree, config, until, wait_until
+from tests.support.nodes import agree, blocking_cluster, config, until, wait_until
 from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
 
 STRICT = {"strict_conditions": "on"}
 A, B = Origin("a", 1), Origin("b", 2)
@@ -29,7 +30,7 @@ async def find_problem(node, words):
 
 
 def test_an_acknowledged_write_is_at_a_majority_and_a_minority_rejects_calls():
-    with testing.cluster(3, **STRICT) as (first, *others):
+    with blocking_cluster(3, **STRICT) as (first, *others):
         store = first._node.engine.store  # noqa: SLF001  no call reports the site's voters
         wait_until(lambda: len(store.promise.voters.current) == 3 and not store.promise.voters.former)
         first.kv.create("login", "ann", timeout=DEADLINE)
@@ -62,7 +63,7 @@ async def test_status_names_departed_voters_that_block_the_majority():
 
 
 async def test_status_reports_a_handover_that_has_timed_out(monkeypatch):
-    monkeypatch.setattr(handover, "HANDOVER_TIMEOUT", 0.2)
+    shorten(monkeypatch, handover, "HANDOVER_TIMEOUT", 0.2)
     async with Node(config()) as node:
         node.engine.conditions.handover.list_missing_writes = lambda: [Dot(B, 1)]
         await node.kv.create("login", "ann", timeout=DEADLINE)

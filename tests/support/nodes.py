@@ -13,13 +13,14 @@ from unittest.mock import patch
 
 import pytest
 
+from gossip_grpc import BlockingNode, testing
 from gossip_grpc.config import Config
 from gossip_grpc.embedding.node import Node
 from gossip_grpc.server.transport import listeners
 from gossip_grpc.server.transport.listeners import Servicers
 from gossip_grpc.storage import schema
 from tests.support.processes import DEADLINE
-from tests.support.settling import wait_until_settled
+from tests.support.settling import is_settled, wait_until_settled
 
 T = TypeVar("T")
 
@@ -38,6 +39,14 @@ async def cluster(count: int, **settings: Any) -> AsyncIterator[list[Node]]:
         for number in range(count):
             nodes.append(await stack.enter_async_context(Node(config(f"n{number}", *nodes[:1], **settings))))
         await settle(*nodes)
+        yield nodes
+
+
+@contextmanager
+def blocking_cluster(count: int, **settings: Any) -> Iterator[list[BlockingNode]]:
+    """The nodes n1 ... n<count> of `testing.cluster`, once they have settled."""
+    with testing.cluster(count, **settings) as nodes:
+        wait_until(lambda: is_settled([node.status() for node in nodes]))
         yield nodes
 
 

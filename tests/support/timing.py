@@ -1,4 +1,4 @@
-"""Tests keep the shipped intervals on virtual time, where a wait is free, and shorten them only on real time."""
+"""Tests keep the shipped intervals on virtual time, where a wait is free, and change them only on real time."""
 
 import sys
 
@@ -17,3 +17,9 @@ def shorten(monkeypatch: pytest.MonkeyPatch, *target_and_seconds) -> None:
     """Replace an interval of the package on real time. The arguments are those of `monkeypatch.setattr`."""
     if not IS_VIRTUAL:
         monkeypatch.setattr(*target_and_seconds)
+
+
+def lengthen(monkeypatch: pytest.MonkeyPatch, *target) -> None:
+    """Keep a timeout of the package from expiring on real time, where a busy machine can exceed it."""
+    if not IS_VIRTUAL:
+        monkeypatch.setattr(*target, DEADLINE)

@@ -310,7 +310,7 @@ def test_load_balancers_close_idle_connections_before_the_node_does() -> None:
 
 
 async def test_a_watcher_that_reads_nothing_is_told_why_its_watch_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(web_http, "WRITE_TIMEOUT", 0.1)
+    shorten(monkeypatch, web_http, "WRITE_TIMEOUT", 0.1)
     async with Node(config()) as node:
         for number in range(40):  # more than the buffers of both sides take
             await node.kv.put(f"k{number}", "v" * 500_000)
@@ -331,7 +331,10 @@ async def test_a_watcher_that_reads_nothing_is_told_why_its_watch_has_ended(monk
             whole = await reader.readuntil(b"\r\n0\r\n\r\n")
         error = json.loads(whole.splitlines()[-4])["error"]
         assert error["code"] == "resource_exhausted"
-        assert error["message"] == "the caller has read nothing for 0.1 s; start over, and read faster"
+        assert (
+            error["message"]
+            == f"the caller has read nothing for {web_http.WRITE_TIMEOUT:g} s; start over, and read faster"
+        )
         writer.close()
 
 

@@ -8,8 +8,8 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.server.history import lost_writes
-from gossip_grpc.testing import cluster, partition
-from tests.support.nodes import agree, config, until, wait_until
+from gossip_grpc.testing import partition
+from tests.support.nodes import agree, blocking_cluster, config, until, wait_until
 from tests.support.timing import shorten
 
 
@@ -50,7 +50,7 @@ async def test_the_log_is_limited_and_counts_the_rest(caplog, monkeypatch):
 def test_each_node_of_a_side_logs_its_own_losses_and_no_deliberate_overwrite(caplog, monkeypatch):
     # As at a node behind a gateway, which sees no digest of the other side.
     monkeypatch.setattr(lost_writes, "MAX_DIVERGED_DIGESTS", 0)
-    with cluster(3) as (n1, n2, n3):
+    with blocking_cluster(3) as (n1, n2, n3):
         n1.kv.put("before", "n1")
         scheduler = n1._node.engine.view.scheduler  # noqa: SLF001  no call tells when a digest has shown the write
         earlier = scheduler.replicated_at
