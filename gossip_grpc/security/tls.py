@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Callable, Sequence
 from importlib import import_module
 from inspect import unwrap
+from math import inf
 from types import SimpleNamespace
 from typing import Any
 
@@ -26,20 +28,30 @@ still enable it.
 _DNS, _PEM = "peer_dns", "x509_pem_cert"
 """The keys of gRPC's auth context for the DNS names in a caller's certificate, and for the certificate itself."""
 
+RELOAD_PAUSE = 0.2
+"""Seconds between a listener's last connection with its old certificate and the first with its new one.
+
+gRPC frees the old TLS configuration even if another thread is about to start a handshake with it, and then crashes.
+gRPC holds a lock while it fetches a certificate, so a pause there lets earlier threads finish, and stops later ones.
+"""
+
 
 def server_credentials(watched: ReloadingCredentials, *, mutual: bool = True) -> grpc.ServerCredentials:
     """Return listener credentials that use the current certificate for each new connection.
 
     `mutual` requires a client certificate.
     """
-    served = watched.current
+    served, fetched_at = watched.current, -inf
 
     def fetch() -> Any:  # runs in a gRPC thread, for each connection
-        nonlocal served
-        if watched.current is served:
-            return None
-        served = watched.current
-        return _server_configuration(served)
+        nonlocal served, fetched_at
+        configuration = None
+        if watched.current is not served:
+            time.sleep(max(fetched_at + RELOAD_PAUSE - time.monotonic(), 0.0))
+            served = watched.current
+            configuration = _server_configuration(served)
+        fetched_at = time.monotonic()
+        return configuration
 
     return grpc.dynamic_ssl_server_credentials(
         _server_configuration(served), fetch, require_client_authentication=mutual
@@ -124,7 +136,8 @@ def explain_tls_failure(details: str) -> str:
 class TrustCheck:
     """Rejects callers whose cluster key has been removed since they connected.
 
-    Certificates from an external CA are not checked again. Their connections end at the maximum connection age.
+    Certificates from an external CA are not checked again. Their connections take no new calls after the maximum
+    connection age.
 
     Args:
         watched: the listener's credentials; None without TLS.
