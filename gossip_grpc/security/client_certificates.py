@@ -1,5 +1,7 @@
 """Applies the rules of grpcio's BoringSSL to a chain that OpenSSL has verified, so that both engines agree on a client.
 
+The rules cover algorithms, key usage and required policies. docs/node-reference.md lists the remaining differences.
+
 This module reads the few fields itself (RFC 5280, section 4.1), because `cryptography` and `ssl.getpeercert` fail on
 some certificates that both TLS libraries accept. Malformed input raises ValueError. This module does no IO.
 """

@@ -105,7 +105,9 @@ RSA_ROOT = issue(None, IS_CA, name="CN=RSA root", key=rsa.generate_private_key(6
 RENEWED_ROOT = issue(None, IS_CA, name="CN=renewed root")
 BEFORE_RENEWAL = issue(None, IS_CA, name="CN=renewed root", key=RENEWED_ROOT.key, days=(-2, -1))
 UNMARKED_ROOT = issue(None, key_usage(5), name="CN=unmarked root")
-TRUSTED = ROOT, SECOND_ROOT, EXPIRED_ROOT, ROOTLESS_CA, PINNED, RSA_ROOT, BEFORE_RENEWAL, RENEWED_ROOT, UNMARKED_ROOT
+PINNED_NON_CA = issue(None, x509.BasicConstraints(ca=False, path_length=None), name="CN=no CA")
+ROOTS = ROOT, SECOND_ROOT, EXPIRED_ROOT, RSA_ROOT, BEFORE_RENEWAL, RENEWED_ROOT, UNMARKED_ROOT
+TRUSTED = *ROOTS, ROOTLESS_CA, PINNED, PINNED_NON_CA
 CONSTRAINT = x509.NameConstraints([x509.DNSName("example")], None)
 POLICY, OTHER_POLICY, ANY_POLICY = (
     x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier(each), None)])
@@ -195,11 +197,23 @@ CERTIFICATES = {
         lambda: issue(ROOT, x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\5\0")),
         None,
     ),
+    "critical OCSP extension": (lambda: issue(ROOT, x509.OCSPNoCheck()), "app"),
+    "repeated policy": (lambda: issue(ROOT, x509.CertificatePolicies([*POLICY, *POLICY])), "app"),
+    "wildcard over an excluded name": (
+        lambda: issue(intermediate(IS_CA, x509.NameConstraints(None, names("a.example"))), names("*.example")),
+        "*.example app",
+    ),
+    "issuer is a trusted certificate that is no CA": (lambda: issue(PINNED_NON_CA), None),
 }
 """Each certificate, and the names that a handler sees; None if the client is rejected."""
 
-GRPCIO_DIFFERS = {"renewed root": None, "zero byte in a name": "a app"}
-"""Faults of grpcio: it tries only the first of two CAs with one name, and truncates a name."""
+GRPCIO_DIFFERS = {
+    "renewed root": None,  # it tries only the first of two CAs with one name
+    "zero byte in a name": "a app",
+    "issuer is a trusted certificate that is no CA": "app",
+    **dict.fromkeys(("critical OCSP extension", "repeated policy", "wildcard over an excluded name")),
+}
+"""The differences that docs/node-reference.md lists."""
 
 
 class NameEcho(grpc.GenericRpcHandler):
@@ -261,6 +275,25 @@ async def test_the_verdict_on_each_certificate(engine, port, tmp_path, version):
 @pytest.mark.parametrize(("protocols", "expected"), [((), None), (("http/1.1",), None), (("grpc-exp", "h2"), "app")])
 async def test_a_client_must_offer_http2(port, tmp_path, protocols, expected):
     assert await read_own_names(port, issue(ROOT).save(tmp_path / "client.crt"), protocols=protocols) == expected
+
+
+@pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1:DeprecationWarning")
+async def test_below_tls_1_3_a_client_needs_version_1_2_with_ecdhe_and_aes_gcm(port, tmp_path):
+    files, accepted = issue(ROOT).save(tmp_path / "client.crt"), set()
+
+    def offer_remaining_ciphers(version):
+        context = create_context(files, version)
+        context.minimum_version = version
+        context.set_ciphers(":".join(["ALL:eNULL:@SECLEVEL=0", *(f"!{cipher}" for _, cipher in accepted)]))
+        plain = socket.create_connection(("127.0.0.1", port), DEADLINE)
+        with context.wrap_socket(plain, server_hostname="node") as secured:
+            accepted.add((secured.version(), secured.cipher()[0]))
+
+    for version in ssl.TLSVersion.TLSv1, ssl.TLSVersion.TLSv1_1, ssl.TLSVersion.TLSv1_2:
+        with contextlib.suppress(ssl.SSLError, ConnectionError):
+            while True:
+                await asyncio.to_thread(offer_remaining_ciphers, version)
+    assert accepted == {("TLSv1.2", f"ECDHE-ECDSA-{each}") for each in ("AES128-GCM-SHA256", "AES256-GCM-SHA384")}
 
 
 @pytest.mark.parametrize("engine", ["nghttp2"], indirect=True)
