@@ -106,7 +106,7 @@ async def test_unfinished_tls_handshakes_take_bounded_memory_and_are_closed(nght
         assert read_peak_memory(node) - before < MAX_GROWTH
 
 
-async def test_a_node_without_free_file_descriptors_serves_its_clients_and_recovers(nghttp2):
+async def test_a_node_without_free_file_descriptors_warns_serves_its_clients_and_recovers(nghttp2):
     import resource  # noqa: PLC0415  not on Windows
 
     async with cluster(1) as [node], connect(node.client_address) as early:
@@ -115,6 +115,7 @@ async def test_a_node_without_free_file_descriptors_serves_its_clients_and_recov
             for _ in range(100):
                 await stack.enter_async_context(connect(node.client_address, handshake=False))
             await until(lambda: count_files(node) == 64)
+            await node.wait_for_log("out of file descriptors: new connections are refused")
             early.send(call(1, "Put", put()))
             assert await early.read_outcome(1) == "OK"
         async with node.client() as late:
