@@ -97,7 +97,7 @@ def pytest_runtest_makereport(item):
             f"Virtual time does not support {scheduler.unsupported[0]}; add @pytest.mark.real to the test."
         )
         scheduler.unsupported.clear()
-    elif report.failed:
+    if report.failed:
         seed = _find_seed(item)
         option = ["--timings", f"{seed}..{seed}"] if item.name.endswith(f"timing{seed}]") else []
         python = os.path.relpath(sys.executable, item.config.rootpath)

@@ -58,6 +58,7 @@ def test_a_race_fails_for_some_seeds_and_the_printed_command_repeats_that(tmp_pa
     output = run(*COMMAND, "--timings", "0..9", folder=tmp_path)
     assert "still waits after 900 virtual seconds" in output
     assert "does not support other processes" in output
+    assert "--timings 3..3 'test_failing.py::test_a_hidden_process[timing3]'" in output
     commands = [line for line in output.splitlines() if "-m tests.virtual" in line and "test_a_race" in line]
     assert 0 < len(commands) < 10
     assert "1 failed" in run(*shlex.split(commands[-1]), folder=tmp_path)
