@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, MutableMapping
+from contextlib import suppress
 from datetime import UTC, datetime
 from functools import partial
 from typing import Any
@@ -52,6 +53,17 @@ class Certificates:
         for watched, names in (self.peers, peer_names), (self.clients, ()):
             if watched is not None and isinstance(watched.source, CertificateFiles):
                 watched.checks.append(partial(_check_renewal, watched, names))
+                self._log_flaws(watched, names)
+
+    def _log_flaws(self, watched: ReloadingCredentials, peer_names: tuple[str, ...]) -> None:
+        """A restart loads the files that a reload has rejected. It goes on, because some callers may accept them."""
+        from gossip_grpc.security.suitability import list_flaws  # noqa: PLC0415  cryptography takes time to import
+
+        with suppress(ValueError):  # gRPC's parser is more lenient
+            for flaw in list_flaws(watched.current, peer_names):
+                self._log.warning(
+                    "TLS handshakes may fail", files=_name_files(watched), error=f"the certificate {flaw}"
+                )
 
     async def watch_files(self, on_renewed: Callable[[], None], rejected: MutableMapping[str, str]) -> None:
         """Reload changed files forever. If a new file is unusable, log the reason and keep the old contents.
