@@ -102,7 +102,7 @@ def status(settings: SharedOptions, *, every: bool) -> None:
 @click.option(
     "--wait-for-vote",
     type=DURATION,
-    help="Wait this long until the node is ready and its vote counts, so that another voter may be stopped.",
+    help="Wait this long until the node is ready and its vote counts. Do that before you replace the next voter.",
 )
 @node_options()
 @click.pass_obj
@@ -169,8 +169,8 @@ def _check_health(settings: SharedOptions, *, needs_vote: bool) -> None:
         )
     if needs_vote and metadata[VOTE] != "counts":
         raise UnavailableError(
-            f"the node at {address} is ready, but its vote does not count; it is a non-voter, or the voters have not "
-            "finished their change. `gossip-grpc status` names any that are missing",
+            f"the node at {address} is ready, but its vote does not count; it is a non-voter, most voters are down, "
+            "or the voters have not finished their change. `gossip-grpc status` names any that are missing",
             reason="NOT_READY",
         )
     sync_status, problem = metadata.get("gossip-sync-status"), metadata.get("gossip-sync-problem", "")

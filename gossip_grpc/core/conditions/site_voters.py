@@ -226,10 +226,10 @@ class VoterRules:
         return [name for name in site if self.is_strict(name) and not holds_groups(member_of(self._members[name]))]
 
     def has_vote(self) -> bool:
-        """Whether this node's vote counts in each majority that it takes part in, and no change is pending."""
+        """Whether this node's vote counts in a majority that is running, and no change is pending."""
         own, quorum = self._store.origin, self._quorum
         votes_in_cluster = own.node_id in quorum.committed and len(quorum.voters) == 1 and quorum.is_reached
         if not (self._is_strict and self.view.is_enforced):
             return votes_in_cluster
-        votes_in_site = own in self.voters.current and not self.is_change_due()
+        votes_in_site = own in self.voters.current and not self.is_change_due() and not self.list_missing_voters()
         return votes_in_site and (votes_in_cluster or not quorum.may_vote(own.node_id))

@@ -300,6 +300,11 @@ def test_a_replacement_comes_in_sync_although_its_site_has_no_quorum():
     assert "does not reach n1, n2" in describe_problems(world, "n4")
 
 
+def test_a_vote_does_not_count_while_most_voters_are_stopped():
+    world = play(f"{STRICT}; at 2s leave n1; at 6s leave n2", 15.0)
+    assert not world.hosts["n3"].engine.conditions.rules.has_vote()
+
+
 def test_without_the_setting_a_vote_counts_once_the_cluster_has_committed_it():
     world = play("cluster 2; at 1s join n3; at 1s join n4 non-voter", 5.0)
     assert [world.hosts[name].engine.conditions.rules.has_vote() for name in ("n3", "n4")] == [True, False]
