@@ -434,14 +434,15 @@ class Journal:
             (self.used_bytes,) = database.execute(used + "pragma_page_size").fetchone()
             if (excess := self.used_bytes - self._max_bytes) <= 0:
                 return
-            # The oldest rows whose fields add up to the excess and a margin, so that few commits have to trim.
+            # The oldest rows whose fields add up to half of the excess, because a row can take twice that in pages.
+            # The margin spares most commits from trimming.
             count, newest = database.execute(
                 """SELECT count(*), max(recorded_at) FROM (
                        SELECT recorded_at, sum(size) OVER (ROWS UNBOUNDED PRECEDING) - size AS before
                        FROM (SELECT recorded_at, 200 + 3 * length(key) + ifnull(length(value), 0) AS size
                              FROM versions ORDER BY recorded_at LIMIT 1000)
                    ) WHERE before < ?""",
-                (excess + self._max_bytes // 64,),
+                (excess // 2 + self._max_bytes // 64,),
             ).fetchone()
             if not count:
                 return

@@ -56,6 +56,18 @@ def test_the_oldest_rows_make_room_and_the_journal_says_since_when_it_is_complet
     assert not has_disk or path.stat().st_size <= LIMIT
 
 
+@pytest.mark.parametrize("value_bytes", [1_400, 2_100, 6_200])
+def test_a_burst_of_rows_that_leave_their_pages_half_empty_evicts_no_more_than_it_needs(value_bytes):
+    burst = module.MAX_BATCH_BYTES // row(0, bytes(value_bytes)).size
+    with opened(None) as journal:
+        for first in range(0, 8 * burst, burst):
+            for number in range(first, first + burst):
+                journal.append(row(number, bytes(value_bytes)))
+            if numbers(read(journal))[0]:
+                assert journal.used_bytes > 0.95 * LIMIT
+        assert numbers(read(journal))[0]
+
+
 def test_an_old_value_is_hidden_and_then_erased_from_the_files(tmp_path, monkeypatch):
     shorten(monkeypatch, module, "MAX_EXPIRY_INTERVAL", 0.05)
     with opened(tmp_path / "history.db") as journal:
