@@ -25,8 +25,8 @@ from gossip_grpc.security.sources import Credentials, ReloadingCredentials
 
 _RECORD_BYTES = 16_384
 
-_GRPC_CIPHERS = "ECDHE+AESGCM:@SECLEVEL=0"
-"""The ciphers that grpcio allows with TLS 1.2.
+_GRPC_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=0"
+"""The ciphers that HTTP/2 allows with TLS 1.2.
 
 Any higher security level rejects SHA-1 signatures, which grpcio accepts. `is_accepted_by_grpcio` takes its place.
 """

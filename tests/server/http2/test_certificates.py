@@ -278,7 +278,7 @@ async def test_a_client_must_offer_http2(port, tmp_path, protocols, expected):
 
 
 @pytest.mark.filterwarnings("ignore:ssl.TLSVersion.TLSv1:DeprecationWarning")
-async def test_below_tls_1_3_a_client_needs_version_1_2_with_ecdhe_and_aes_gcm(port, tmp_path):
+async def test_below_tls_1_3_a_client_needs_version_1_2_with_ecdhe_and_an_aead_cipher(port, engine, tmp_path):
     files, accepted = issue(ROOT).save(tmp_path / "client.crt"), set()
 
     def offer_remaining_ciphers(version):
@@ -293,7 +293,8 @@ async def test_below_tls_1_3_a_client_needs_version_1_2_with_ecdhe_and_aes_gcm(p
         with contextlib.suppress(ssl.SSLError, ConnectionError):
             while True:
                 await asyncio.to_thread(offer_remaining_ciphers, version)
-    assert accepted == {("TLSv1.2", f"ECDHE-ECDSA-{each}") for each in ("AES128-GCM-SHA256", "AES256-GCM-SHA384")}
+    ciphers = ["AES128-GCM-SHA256", "AES256-GCM-SHA384", *["CHACHA20-POLY1305"] * (engine == "nghttp2")]
+    assert accepted == {("TLSv1.2", f"ECDHE-ECDSA-{each}") for each in ciphers}
 
 
 @pytest.mark.parametrize("engine", ["nghttp2"], indirect=True)
