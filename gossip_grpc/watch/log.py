@@ -264,7 +264,7 @@ class WatchView(Protocol[T, R_co]):
 
     Attributes:
         scope: the call and its parameters. A token is valid only for the same scope.
-        narrowing: a checksum of the prefixes to which the watcher's permissions narrow the scope; usually empty.
+        narrowing: a second checksum for the token, if the watcher's permissions narrow its request; usually empty.
         noun: what is watched, for messages, such as "entries".
         is_current: whether CURRENT has been sent, and no RESET since.
     """
@@ -294,6 +294,9 @@ class WatchView(Protocol[T, R_co]):
             token: returns the resume token for an entry's number.
             cache: responses that other watchers have already built.
         """
+
+    def has_scope(self, checksum: str) -> bool:
+        """Whether a token with this checksum covers the same data as this view."""
 
     def reset_marker(self, cause: str) -> R_co:
         """Return RESET, which announces a snapshot to a watcher whose token cannot be resumed."""
@@ -409,7 +412,7 @@ async def follow_log(
         start, cause = _find_start(source, view, token)
         snapshot = view.snapshot_chunks() if start is None else None
         if token and snapshot is not None:
-            yield view.rescope_marker(cause) if _has_other_scope(view, token) else view.reset_marker(cause)
+            yield view.reset_marker(cause) if view.has_scope(token.checksum) else view.rescope_marker(cause)
         source.refresh()  # the store may have changed while the RESET was sent
         cursor = _Cursor(source, view, snapshot, log.number if start is None else start)
         position = log.register_reader()
@@ -538,16 +541,12 @@ class _Token(NamedTuple):
     checksum: str  # of the scope and its narrowing
 
 
-def _has_other_scope(view: WatchView[T, R], token: _Token) -> bool:
-    return token.checksum != scope_checksum(view.scope) + view.narrowing
-
-
 def _find_start(source: WatchSource[T], view: WatchView[T, R], token: _Token | None) -> tuple[int | None, str]:
     """Return the entry number to resume after, or None if a snapshot is needed, and an explanation for the client."""
     if token is None:
         return None, f"these are all {view.noun}"
     node_id, life, number, _ = token
-    if _has_other_scope(view, token):
+    if not view.has_scope(token.checksum):
         return None, f"the caller's permissions have changed, so these are all {view.noun}"
     if (node_id, life) != (source.node_id, source.run_id):
         whose = f"another run of {node_id}" if node_id == source.node_id else f"node {node_id}"

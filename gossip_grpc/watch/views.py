@@ -96,7 +96,12 @@ class _Markers(Generic[R]):
     response: Callable[..., R]
     markers: tuple[int, int, int]  # the enum values of RESET, CURRENT and SYNC
     is_current = False
+    scope: str
     narrowing = ""
+
+    def has_scope(self, checksum: str) -> bool:
+        """Whether a token with this checksum covers the same data as this view."""
+        return checksum == scope_checksum(self.scope) + self.narrowing
 
     def reset_marker(self, cause: str) -> R:
         """Return RESET, which tells the watcher to discard its state because a snapshot follows."""
@@ -363,11 +368,21 @@ class TopicFilter:
         return topic in self._exact or topic.startswith(self._prefixes)
 
 
+def _format_event_scope(patterns: Iterable[str]) -> str:
+    return f"event {sorted(set(patterns))}"
+
+
+def is_token_for_topics(token: str, requested: Iterable[str]) -> bool:
+    """Whether a resume token comes from a request for these topics, however permissions have narrowed them."""
+    return token.endswith(scope_checksum(_format_event_scope(requested)))
+
+
 class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
     """One subscriber's view of the events.
 
     Args:
         patterns: the topics, or prefixes that end in `*`.
+        requested: the patterns before permissions have narrowed them. Each token ends in their checksum.
         retained: whether to start with the retained events. Must be true if the node cannot resume from a token.
         before: the subscriber's position, up to which events are omitted. None if the subscription starts now.
         report_position: whether to send position updates.
@@ -386,6 +401,7 @@ class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
         store: Store,
         patterns: Sequence[str],
         *,
+        requested: Sequence[str] = (),
         retained: bool,
         before: Mapping[Origin, int] | None,
         report_position: bool = False,
@@ -403,8 +419,14 @@ class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
         self._reported_gaps = store.events.gaps.count
         self._reported_loss = False
         self.prefix = find_common_prefix([pattern.removesuffix("*") for pattern in patterns])
-        self.scope = f"event {self._topics.patterns}"
+        self.scope = _format_event_scope(patterns)
+        if requested and set(requested) != set(patterns):
+            self.narrowing = scope_checksum(_format_event_scope(requested))
         self.noun = "events that this node retains" if retained else "events from now on"
+
+    def has_scope(self, checksum: str) -> bool:
+        """Compare only the served topics, because a token from 0.9.0 lacks the requested ones."""
+        return checksum.startswith(scope_checksum(self.scope))
 
     def snapshot_chunks(self) -> Iterator[Iterable[event_pb2.EventServiceSubscribeResponse]]:
         """Yield the retained events in delivery order, if the subscriber has asked for them."""

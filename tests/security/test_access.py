@@ -242,7 +242,7 @@ def test_a_subscription_is_narrowed_to_the_topics_that_its_caller_may_read(file:
     caller = Caller(TOKENS[Role.READ])
     request = event_pb2.EventServiceSubscribeRequest(topics=["*", "a/x"])
     guard(file).authorize(method("EventService/Subscribe"), request, caller)
-    assert list(request.topics) == ["a/*", "b/*", "a/x"]
+    assert guard(file).find_topics(caller, request) == ["a/*", "b/*", "a/x"]
     request = event_pb2.EventServiceSubscribeRequest(topics=["c"])
     with pytest.raises(LocalError, match="subscribe to"):
         guard(file).authorize(method("EventService/Subscribe"), request, caller)

@@ -11,7 +11,7 @@ import grpc.aio
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
-from gossip_grpc import AsyncClient, Node
+from gossip_grpc import AsyncClient, Node, PermissionDeniedError
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
 from gossip_grpc.security.access import Role
 from gossip_grpc.server.access import certificates
@@ -175,6 +175,31 @@ async def test_a_subscriber_is_told_of_a_gap_when_it_loses_topics(shared, tmp_pa
         assert (await events.read(DEADLINE)).kind == "current"
         allow(tmp_path, remaining)
         assert (await events.read(DEADLINE)).reset_cause == "events_may_be_lost"
+
+
+@pytest.mark.parametrize("first", ["b-news", "b*"])
+@pytest.mark.parametrize("added", [["c-news"], ["c-*"], ["d-news", "c-news"]])
+async def test_a_resume_token_does_not_hide_that_an_added_topic_is_forbidden(shared, first, added):
+    async with AsyncClient(shared[0].client_address, token=TOKENS[Role.READ]) as client:
+        async with client.event.subscribe(first) as events:
+            token = (await events.read(DEADLINE)).token
+        with pytest.raises(PermissionDeniedError, match="c-"):
+            await client.event.subscribe(first, *added, token=token).read(DEADLINE)
+
+
+async def test_a_narrowed_subscription_resumes_without_a_gap_or_a_foreign_event(shared, tmp_path):
+    node = shared[0]
+    async with AsyncClient(node.client_address, token=TOKENS[Role.READ]) as client:
+        async with client.event.subscribe("b-news", "d*") as events:
+            allow(tmp_path, "d-")
+            *_, current = [await events.read(DEADLINE) for _ in ("current", "reset", "current")]
+        for topic in ("b-news", "dd-news", "d-news"):
+            await node.event.publish(topic, "")
+        released_token = current.token[:-16]  # 0.9.0 has no checksum of the requested topics
+        for topics, token in ((["b-news", "d*"], current.token), (["d*"], released_token)):
+            async with client.event.subscribe(*topics, token=token) as events:
+                messages = [await events.read(DEADLINE) for _ in range(2)]
+            assert {one.event.topic if one.event else one.kind for one in messages} == {"current", "d-news"}
 
 
 async def test_a_watch_resumes_unless_its_token_has_other_prefixes(shared: tuple[Node, Any], tmp_path: Path) -> None:

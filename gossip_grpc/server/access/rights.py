@@ -2,7 +2,7 @@
 
 A method that names no permission cannot be called. A listing, watch or subscription that asks for more than its caller
 may read is narrowed to the permitted prefixes. A request has room for only one prefix, so the servicer of a listing or
-watch must take its prefixes from `AccessGuard.find_readable`.
+watch must take its prefixes from `AccessGuard.find_readable`. A subscription takes its topics from `find_topics`.
 
 The audit log records admin calls and rejected calls, without values or tokens. A client that is rejected repeatedly
 must not flood the log or hide other clients, so each combination of method and host is logged once per
@@ -48,6 +48,7 @@ from gossip_grpc.security.access import (
 from gossip_grpc.security.sources import ReloadingCredentials, ReloadingValue
 from gossip_grpc.security.tls import TrustCheck
 from gossip_grpc.server.methods import Caller, RpcMethod, token_of
+from gossip_grpc.watch.views import is_token_for_topics
 
 PermissionCheck = Callable[[Rights, Any], None]
 """Raises LocalError if the caller lacks the permission for a request. May also narrow the request in place."""
@@ -127,9 +128,13 @@ def _require_list(data: Data) -> PermissionCheck:
 
 
 def _require_subscribe(rights: Rights, request: Any) -> None:
+    _narrow_topics(rights, request)
+
+
+def _narrow_topics(rights: Rights, request: Any) -> list[str]:
     allowed = rights.reads.get(Data.EVENT, ())
     if matches_prefix(allowed, ""):
-        return
+        return list(request.topics)
     _check_count(request.topics, MAX_TOPICS, "topics")
     topics: list[str] = []
     rejections = []
@@ -142,18 +147,17 @@ def _require_subscribe(rights: Rights, request: Any) -> None:
                 _check_key(allowed, topic, field, "subscribe to")
                 topics.append(topic)
         except LocalError as error:
-            if not request.resume_token:
-                raise
-            rejections.append(error)  # a running subscriber that has lost one topic keeps its other ones
+            rejections.append(error)
         if len(topics) > MAX_TOPICS:
             many = f"the caller's permissions expand it to {len(topics):,} topics, but at most {MAX_TOPICS} are allowed"
             raise LocalError(
                 f"{field} is {format_value(topic)}: {many}; choose some, such as {_format_prefixes(topics)}",
                 field=field,
             )
-    if rejections and not topics:
+    # Only a running subscriber that has lost one topic keeps its other ones.
+    if rejections and not (topics and is_token_for_topics(request.resume_token, request.topics)):
         raise rejections[0]
-    request.topics[:] = topics
+    return topics
 
 
 def _require_register(rights: Rights, request: Any) -> None:
@@ -371,11 +375,17 @@ class AccessGuard:
             return (prefix,)
         return tuple(_narrow_prefix(self._find_rights(caller).reads.get(data, ()), prefix, "prefix"))
 
+    def find_topics(self, caller: Caller | None, request: event_pb2.EventServiceSubscribeRequest) -> list[str]:
+        """Like `find_readable`, for the topics of a subscription."""
+        if caller is None or self._access is None:
+            return list(request.topics)
+        return _narrow_topics(self._find_rights(caller), request)
+
     def _list_served(self, method: RpcMethod, request: Any, caller: Caller) -> tuple[str, ...]:
         """Return the sorted prefixes to which permissions narrow an authorized stream; none if they never do."""
         if self._access is not None and check_for(method.name) is _require_subscribe:
-            _require_subscribe(self._find_rights(caller), narrowed := copy(request))
-            names = sorted({topic[:-1] if topic.endswith("*") else f"{topic}\0" for topic in narrowed.topics})
+            topics = self.find_topics(caller, request)
+            names = sorted({topic[:-1] if topic.endswith("*") else f"{topic}\0" for topic in topics})
             return tuple(name for index, name in enumerate(names) if not name.startswith(tuple(names[:index])))
         data = _WATCHED_DATA.get(method.name)
         service: str = getattr(request, "service", "")
