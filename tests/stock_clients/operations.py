@@ -261,6 +261,36 @@ async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_pa
     assert {len(items) for items in gaps.values()} == {1}
 
 
+async def test_watches_lose_their_prefixes_and_regain_them(stack, connect, tmp_path, monkeypatch):
+    def allow(*prefixes):
+        entry = format_entry("shop", OLD_TOKEN, Role.READ, {"prefixes": ["flags/", *prefixes]})
+        return replace_file(tmp_path / "access.toml", entry)
+
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.1)
+    node = await stack.enter_async_context(Node(config(access_file=allow("k/a", "k/b", "shop"))))
+    await node.kv.put("k/a", "1")
+    programs = await connect(node.client_address, GOSSIP_TOKEN=OLD_TOKEN)
+    keys, mirrors = open_streams(programs, "keys", "k/"), open_streams(programs, "mirror", "k/")
+    services = open_streams(programs, "watch", "shop")
+    await expect_last(keys, "k/a=1")
+    await expect_last(services)
+    allow("k/a", "k/c", "shop")
+    await node.kv.put("k/c", "2")
+    await expect_last(keys, "k/c=2")
+    await expect_last(mirrors, "current", "k/a=1", "k/c=2")
+
+    allow()
+    await expect_last(mirrors, "stale", "k/a=1", "k/c=2")
+    ending = [keys.pop(one) for one in programs if one.name == "typescript"]
+    await until(lambda: all(items[-1].words[0] == "PERMISSION_DENIED" for items in ending))
+
+    allow("k/", "shop")
+    await node.kv.put("k/d", "3")
+    await node.renew("shop", 80, address="192.0.2.1", ttl=600)
+    await expect_last(keys, "k/d=3")
+    await expect_last(services, "192.0.2.1:80")
+
+
 async def test_a_rotated_token_fails_no_call_and_drops_no_instance(stack, connect, tmp_path, monkeypatch):
     monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.1)
     old, new = (format_entry(token[0], token, Role.WRITE, {}) for token in (OLD_TOKEN, NEW_TOKEN))

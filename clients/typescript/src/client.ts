@@ -122,7 +122,7 @@ export class Client {
 
   /**
    * Yields each key with a prefix, and then every change. It waits out any outage, and then yields the keys that differ. For
-   * that it keeps a copy of the values, like a mirror.
+   * that it keeps a copy of the values, like a mirror. It throws `PERMISSION_DENIED` once the token may read none of the keys.
    */
   watch(prefix: string, options: StreamOptions = {}): AsyncGenerator<KeyChange> {
     return makeAbortable(options.signal, (signal) => watchKeys(this.#connection, prefix, signal));
