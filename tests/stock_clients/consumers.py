@@ -40,7 +40,7 @@ def read_output(directory, *command):
     return subprocess.check_output(command, cwd=directory, text=True, timeout=BUILD_TIMEOUT).splitlines()
 
 
-@pytest.mark.parametrize("project", ["nestjs", "vitest"])
+@pytest.mark.parametrize("project", ["esbuild", "nestjs", "vitest"])
 def test_the_npm_package_passes_the_tests_of_a_project(project, tmp_path):
     copy_project(project, "typescript", tmp_path)
     run_build(build_typescript_library(), "npm", "pack", "--silent", "--ignore-scripts", "--pack-destination", tmp_path)
