@@ -202,6 +202,20 @@ async def test_a_narrowed_subscription_resumes_without_a_gap_or_a_foreign_event(
             assert {one.event.topic if one.event else one.kind for one in messages} == {"current", "d-news"}
 
 
+async def test_a_subscription_to_a_pattern_gets_no_event_of_a_prefix_that_it_has_lost(shared, tmp_path):
+    node, messages = shared[0], []
+    async with AsyncClient(node.client_address, token=TOKENS[Role.READ]) as client:
+        reader = asyncio.create_task(read_into(messages, client.event.subscribe("b*")))
+        await until(lambda: messages)
+        allow(tmp_path, "bb-")
+        await until(lambda: [one.kind for one in messages].count("current") > 1)
+        for topic in ("b-news", "bb-news"):
+            await node.event.publish(topic, "")
+        await until(lambda: any(one.event for one in messages))
+        reader.cancel()
+    assert [one.event.topic for one in messages if one.event] == ["bb-news"]
+
+
 async def test_a_watch_resumes_unless_its_token_has_other_prefixes(shared: tuple[Node, Any], tmp_path: Path) -> None:
     _, channel = shared
     watch = "KeyValueService/Watch"
