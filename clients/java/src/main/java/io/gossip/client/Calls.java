@@ -2,9 +2,12 @@ package io.gossip.client;
 
 import static java.util.concurrent.TimeUnit.SECONDS;
 
+import com.google.protobuf.DescriptorProtos.MethodOptions;
+import com.google.protobuf.ExtensionLite;
 import com.google.protobuf.Message;
 import io.gossip.v1.ClusterServiceWaitForCopiesRequest;
 import io.gossip.v1.Common;
+import io.gossip.v1.MethodRule;
 import io.gossip.v1.Retry;
 import io.gossip.v1.Session;
 import io.grpc.CallOptions;
@@ -21,6 +24,9 @@ import java.util.concurrent.ExecutionException;
 
 /** Starts unary calls, and completes their requests as the method's rule in the schema requires. */
 final class Calls {
+  // This type selects the overload of getExtension that every protobuf-java has. Early 4.x versions lack the others.
+  private static final ExtensionLite<MethodOptions, MethodRule> RULE = Common.rule;
+
   private final Connection connection;
   private final boolean hasSeveralAddresses;
   private final WriteLog clientWrites = new WriteLog();
@@ -33,7 +39,7 @@ final class Calls {
 
   static Retry findRule(MethodDescriptor<?, ?> method) {
     return method.getSchemaDescriptor() instanceof ProtoMethodDescriptorSupplier schema
-        ? schema.getMethodDescriptor().getOptions().getExtension(Common.rule).getRetry()
+        ? schema.getMethodDescriptor().getOptions().getExtension(RULE).getRetry()
         : Retry.RETRY_NEVER;
   }
 
