@@ -231,7 +231,9 @@ class ConditionalCall:
         commit = Commit()
         yield commit
         if not commit.is_done:
-            raise unknown_outcome_error(f"{self.engine.store.origin.node_id} could not store the write on its disk")
+            raise unknown_outcome_error(
+                f"{self.engine.store.origin.node_id} could not store the write on its disk in time"
+            )
 
     def check_confirmed(self, decision: Decision, cause: str) -> None:
         """Fail the call unless its result is safe."""
