@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from datetime import UTC, datetime
 from typing import Any
 
@@ -12,6 +13,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, SignatureAlgorithmOID
 
 from gossip_grpc.security.sources import Credentials
+
+_UNREADABLE_NAME = ValueError, TypeError, KeyError
+"""What `cryptography` raises for some names that gRPC accepts, such as the Latin-1 name of an old CA."""
 
 
 def list_flaws(credentials: Credentials, peer_names: Sequence[str]) -> Iterator[str]:
@@ -29,10 +33,11 @@ def list_flaws(credentials: Credentials, peer_names: Sequence[str]) -> Iterator[
     if leaf.not_valid_before_utc > now:
         yield "is not valid yet"
     authorities = x509.load_pem_x509_certificates(credentials.authorities) if credentials.authorities else []
-    if peer_names and not _is_trusted(leaf, intermediates, authorities):
-        yield "is from no CA in peer_tls_ca, or lacks an intermediate certificate"
-    elif _needs_invalid_issuer(leaf, intermediates, authorities, is_for_peers=bool(peer_names)):
-        yield "has an intermediate certificate or a CA that is outside its validity"
+    with suppress(*_UNREADABLE_NAME):
+        if peer_names and not _is_trusted(leaf, intermediates, authorities):
+            yield "is from no CA in peer_tls_ca, or lacks an intermediate certificate"
+        elif _needs_invalid_issuer(leaf, intermediates, authorities, is_for_peers=bool(peer_names)):
+            yield "has an intermediate certificate or a CA that is outside its validity"
     yield from _list_extension_flaws(leaf, peer_names)
 
 
@@ -57,7 +62,7 @@ def _select_valid(certificates: Sequence[x509.Certificate]) -> list[x509.Certifi
 def _list_extension_flaws(leaf: x509.Certificate, peer_names: Sequence[str]) -> Iterator[str]:
     try:
         extensions: dict[type, Any] = {type(each.value): each.value for each in leaf.extensions}
-    except (ValueError, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+    except (*_UNREADABLE_NAME, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
         return  # gRPC's parser is more lenient
     if x509.KeyUsage in extensions and not extensions[x509.KeyUsage].digital_signature:
         yield "is not allowed for digital signatures (key usage)"

@@ -1,9 +1,12 @@
 """A start loads the certificates that a reload would reject, and logs their flaws."""
 
+import ssl
+
 import pytest
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 from structlog.testing import capture_logs
 
+from gossip_grpc.security.sources import reload_together
 from gossip_grpc.server.access.certificates import Certificates
 from tests.security.test_renewal import CA_KEY, NODE_KEY, issue
 from tests.security.test_security import write
@@ -21,3 +24,19 @@ def test_a_start_warns_of_a_flaw_for_each_listener(tmp_path, key, first_day_of_c
     with capture_logs() as logs:
         Certificates(config(**files, peer_tls_ca=ca, client_tls_ca=ca, peer_tls_name="nodes"))
     assert [flaw in line["error"] for line in logs] == ([True, True] if flaw else [])
+
+
+@pytest.mark.parametrize(
+    "name", [b"\x14\x06M\xfcller", b"\x03\x06\0uller", b"\x30\x06\x0c\x04ller"], ids=["Latin-1", "bits", "sequence"]
+)
+def test_a_renewal_is_loaded_although_a_name_in_its_chain_is_unreadable(tmp_path, name):
+    readable = issue(subject="Muller").partition(ssl.PEM_FOOTER)[0] + ssl.PEM_FOOTER
+    spare = ssl.DER_cert_to_PEM_cert(ssl.PEM_cert_to_DER_cert(readable).replace(b"\x0c\x06Muller", name))
+    ca, own = write(tmp_path / "ca.pem", issue(CA_KEY)), write(tmp_path / "node.pem", issue() + spare)
+    files = {f"{listener}_tls_{part}": own for listener in ("peer", "client") for part in ("cert", "key")}
+    certificates = Certificates(config(**files, peer_tls_ca=ca, client_tls_ca=ca, peer_tls_name="nodes"))
+    both = [certificates.peers, certificates.clients]
+    write(tmp_path / "node.pem", issue(first_day=-100) + spare + "\n" * 20)  # another size, because times are coarse
+    assert reload_together(both) == ([], dict.fromkeys(both, "the certificate has expired"))
+    write(tmp_path / "node.pem", issue() + spare + "\n" * 20)
+    assert reload_together(both) == (both, {})
