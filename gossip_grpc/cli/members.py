@@ -287,7 +287,7 @@ def forget(settings: SharedOptions, node: str | None, *, absent: bool) -> None:
     Otherwise it is reaped after reap_after, 24 hours by default. If it returns, it becomes a member again.
 
     Use --absent only if the voters that `status` names have stopped. If they are running beyond a partition, both sides
-    then have a majority.
+    then have a majority. Restart them if you can, because writes that only they have are lost, even strict ones.
 
     Examples:
       gossip-grpc members forget node-3
