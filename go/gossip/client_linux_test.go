@@ -126,6 +126,44 @@ func TestWatchAndCallsFailOver(t *testing.T) {
 	}
 }
 
+func TestAnAbandonedLoopFreesItsStream(t *testing.T) {
+	t.Parallel()
+	client := connect(t, startNode(t, "a").Address)
+	countFreeSlots := func() int {
+		ctx, cancel := context.WithCancel(bounded(t))
+		defer cancel()
+		return int(must(must(client.Cluster.WatchNode(ctx, &gossipv1.ClusterServiceWatchNodeRequest{})).Recv()).FreeWatchSlots)
+	}
+	before := countFreeSlots()
+	for _, leave := range []func(){func() {}, func() { panic(errAbandoned) }} {
+		body := func() {
+			eventually(t, func() bool { return countFreeSlots() == before-1 })
+			leave()
+		}
+		// The context has no deadline, which would free the streams too.
+		abandon(client.WatchPrefix(t.Context(), "idle"), body)
+		abandon(client.WatchService(t.Context(), "idle"), body)
+		abandon(client.Subscribe(t.Context(), "idle"), body)
+		eventually(t, func() bool { return countFreeSlots() == before })
+	}
+}
+
+var errAbandoned = errors.New("of the application")
+
+// abandon leaves a loop at its first item, with a break unless body panics.
+func abandon[T any](items iter.Seq2[T, error], body func()) {
+	defer func() {
+		if cause := recover(); cause != nil && cause != errAbandoned {
+			panic(cause)
+		}
+	}()
+	for item, err := range items {
+		must(item, err)
+		body()
+		break
+	}
+}
+
 func TestWriteInDoubtIsNotRepeated(t *testing.T) {
 	t.Parallel()
 	nodes, client := startCluster(t, 2)

@@ -13,6 +13,7 @@ the program adds no retries. The responses are:
     publish TOPIC TEXT                   copies NODES                   register SERVICE ADDRESS PORT
     resolve SERVICE -> ADDRESS:PORT...   list PREFIX -> KEY...          drain SERVICE ADDRESS PORT
     counter KEY -> VALUE                 nest KEY                       proceed KEY
+    close client
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
     keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload -> written, REASON|confirmed, ...
@@ -34,6 +35,8 @@ import time
 from collections import defaultdict
 from pathlib import Path
 from typing import NamedTuple
+
+import psutil
 
 from tests.stock_clients.shops import ROOT, build_example, build_typescript_library, run_build
 from tests.support.processes import DEADLINE
@@ -103,6 +106,10 @@ class Program:
         response = await self.attempt(*words)
         assert response.kind == "ok", f"{self}: {words} has failed: {' '.join(response.words)}"
         return response.words
+
+    def list_sockets(self):
+        """Return the local addresses of the program's TCP sockets."""
+        return {one.laddr for one in psutil.Process(self._process.pid).net_connections("tcp")}
 
     async def close(self):
         """End the program's input, after which its closed client must let it exit."""

@@ -26,6 +26,8 @@ from tests.support.processes import NodeProcess, agree
 OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 RELOAD_SECONDS = 15
 """Within this time, a client has moved to its new files, and has ended the overlap of its registrations."""
+CLOSE_SECONDS = 8
+"""A leaked socket may close too, but later, when its handshake times out."""
 
 
 @pytest.fixture
@@ -109,6 +111,15 @@ async def expect_steady_instances(programs, node):
     yield
     watcher.cancel()
     assert len({frozenset((one.port, one.node_id) for one in instances) for instances in lists}) == 1, lists
+
+
+async def wait_until_closed(program, sockets):
+    """Return the seconds until a program has closed these sockets."""
+
+    async def are_closed():
+        return not program.list_sockets() & sockets
+
+    return await eventually(are_closed, lambda: f"{program} keeps a socket open")
 
 
 def replace_file(path, *lines):
@@ -320,6 +331,26 @@ async def test_a_rotated_cluster_key_fails_no_call_and_drops_no_instance(stack, 
         await asyncio.sleep(3)  # as above
 
 
+async def test_a_rotated_certificate_fails_no_call_and_drops_no_instance(
+    stack, connect, cluster_key, foreign_key, monkeypatch
+):
+    """The client's CA file stays the same. The old certificate has another issuer, so that the node can revoke it."""
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.1)
+    kept, revoked = cluster_key.read_text(), foreign_key.read_text()
+    node = await stack.enter_async_context(Node(config(cluster_key_file=replace_file(cluster_key, kept, revoked))))
+    variables = list_tls_variables(foreign_key) | {"GOSSIP_TLS_CA": cluster_key.with_name("ca.crt")}
+    programs = await connect(node.client_address, **variables)
+    async with expect_steady_instances(programs, node), expect_no_failed_call(programs):
+        # Python closes a replaced connection only after a garbage collection, so it gets a fixed time to move.
+        old_sockets = {one: one.list_sockets() for one in programs if one.name != "python"}
+        cluster_key.with_name("client.crt").replace(variables["GOSSIP_TLS_CERT"])
+        await asyncio.sleep(3)  # the clients meanwhile find a certificate that does not match its key
+        cluster_key.with_name("client.key").replace(variables["GOSSIP_TLS_KEY"])
+        await asyncio.gather(asyncio.sleep(RELOAD_SECONDS), *(wait_until_closed(*one) for one in old_sockets.items()))
+        replace_file(cluster_key, kept)
+        await asyncio.sleep(3)  # as above
+
+
 async def test_a_client_with_a_list_stays_at_its_node_when_the_connection_ages(stack, connect):
     nodes = await stack.enter_async_context(cluster(2, max_connection_age=20))
     programs = await connect(*(node.client_address for node in nodes))
@@ -380,12 +411,22 @@ async def test_the_nginx_recipe_carries_more_streams_than_a_direct_connection(no
         await program.close()
 
 
-async def test_a_program_exits_after_its_close_although_its_node_hangs(start_node, connect, cluster_key):
+async def test_a_close_at_a_hung_node_leaves_no_socket_and_the_program_exits(start_node, connect, cluster_key):
     node = await start_node("a", "--cluster-key-file", cluster_key)
     programs = await connect(node.client_address, **list_tls_variables(cluster_key))
     mirrors = open_streams(programs, "mirror", "tea")
     await expect_last(mirrors, "current")
+    for port, program in enumerate(programs, 8000):  # a registration outlasts its link
+        await program.call("register", "shop", "192.0.2.1", port)
+        assert program.list_sockets()
     node.process.send_signal(signal.SIGSTOP)
     await expect_last(mirrors, "stale")
     await asyncio.gather(*(program.attempt("get", "key", seconds=2) for program in programs))  # the client dials again
-    await asyncio.gather(*(program.close() for program in programs))
+
+    async def close(program):
+        await program.call("close", "client")
+        assert await wait_until_closed(program, program.list_sockets()) < CLOSE_SECONDS, program
+        assert not program.list_sockets(), program
+        await program.close()
+
+    await asyncio.gather(*map(close, programs))

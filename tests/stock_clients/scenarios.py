@@ -78,6 +78,20 @@ class Fleet:
                 runs.append(run_program(f"{language}-{kind}", command, variables))
         self.programs = await asyncio.gather(*map(self._stack.enter_async_context, runs))
 
+    async def start_stale_gate(self, language, name):
+        """Return an address that leads to a node once a mirror is stale. Polling could miss a briefer staleness."""
+        service = ServiceAddress(self.nodes.hosts)
+        service.route(name)
+
+        async def forward(reader, writer):
+            [items] = (items for program, items in self.mirrors.items() if program.name == language)
+            await until(lambda: items and items[-1].words[0] == "stale")
+            await service.forward(reader, writer)
+
+        server = await asyncio.start_server(forward, "127.0.0.1", 0)
+        self._stack.callback(server.close)
+        return f"127.0.0.1:{server.sockets[0].getsockname()[1]}"
+
     def route(self, *names):
         for service in self.services:
             service.route(*names)
@@ -280,8 +294,9 @@ async def test_streams_leave_a_failed_node_that_a_proxy_has_picked_for_them(
     nodes, addresses = fleet.nodes, dict(zip(commands, free_ports(len(commands)), strict=True))
     await fleet.start_nodes(*"abc")
     a, b = (f"{nodes.hosts[name].address}:{CLIENT_PORT}" for name in "ab")
+    gates = {language: await fleet.start_stale_gate(language, "b") for language in commands}
     servers = "grpc_read_timeout 1h; grpc_ssl_certificate client.crt; grpc_ssl_certificate_key client.key;" + "".join(
-        f"""upstream {language} {{ server {a}; server {b}; }}
+        f"""upstream {language} {{ server {a}; server {gates[language]}; }}
         upstream {language}-events {{ server {a}; server {b}; }}
         upstream {language}-holds {{ server {a}; server {b}; }}
         server {{
@@ -313,6 +328,8 @@ async def test_streams_leave_a_failed_node_that_a_proxy_has_picked_for_them(
         await fleet.wait_for_events()
     seconds = {program: round(arrival - failed_at, 1) for program, arrival in arrivals.items()}
     print(f"\nseconds until the mirror is current: {seconds}")  # noqa: T201  pytest -s
+    for program, items in fleet.mirrors.items():
+        assert any({"stale", "flags/0=0"} <= set(one.words) for one in items if one.arrived_at > failed_at), program
     assert min(seconds.values()) > 1, f"a mirror was not at the failed node: {seconds}"
     assert max(seconds.values()) <= PER_CALL_PROXY_SECONDS, seconds
 

@@ -25,6 +25,10 @@ async function until(check) {
   while (!(await check())) await sleep(20);
 }
 
+async function countStreams() {
+  for await (const { freeWatchSlots } of client.stub(ClusterService).watchNode({})) return -freeWatchSlots;
+}
+
 /** Connects a client through a proxy, whose connections can drop the node's responses or be cut. */
 async function connectThroughProxy(t) {
   const relays = [];
@@ -47,7 +51,7 @@ async function connectThroughProxy(t) {
     for (const relay of relays) relay.cut();
   });
   await proxied.get("connected");
-  return { proxied, relays };
+  return { proxied, relays, server };
 }
 
 test("variables are read as in Python and Go", () => {
@@ -183,9 +187,6 @@ test("a mirror shows what those of the other languages show, and a watch names e
 test("an abandoned iterator ends at once, and frees its stream", async (t) => {
   const own = new Client({ logger });
   t.after(() => own.close());
-  const countStreams = async () => {
-    for await (const { freeWatchSlots } of client.stub(ClusterService).watchNode({})) return -freeWatchSlots;
-  };
   const mirror = await own.mirror("idle/").ready();
   const before = await countStreams();
   const open = () => [
@@ -206,6 +207,51 @@ test("an abandoned iterator ends at once, and frees its stream", async (t) => {
     globalThis.gc();
     return (await countStreams()) === before;
   });
+});
+
+test("a loop or listener that throws gets its error, and frees its stream", async () => {
+  await client.put("thrown", "");
+  const before = await countStreams();
+  const fail = () => assert.fail("of the application");
+  const streams = [
+    client.watch("thrown"),
+    client.watchService("thrown"),
+    client.subscribe("thrown", { onReady: () => client.publish("thrown", "") }),
+    client.subscribe("silent", { onReady: fail }),
+  ];
+  for (const items of streams) {
+    await assert.rejects(async () => {
+      for await (const _ of items) fail();
+    }, /of the application/);
+  }
+  await until(async () => (await countStreams()) <= before);
+  for (const items of streams) assert.equal((await items.next()).done, true);
+});
+
+test("a blocked loop misses nothing, and a mirror goes on while its loop blocks and after it throws", async (t) => {
+  const { proxied, relays, server } = await connectThroughProxy(t);
+  const [mirror, keys] = [proxied.mirror("blocked"), proxied.watch("blocked")];
+  const events = await proxied.subscribe("blocked").ready();
+  const changes = mirror.changes();
+  const write = async (text) => {
+    await Promise.all([client.put("blocked", text), client.publish("blocked", text)]);
+    await until(() => mirror.get("blocked") === text && !mirror.isStale);
+  };
+  const read = async () => [(await keys.next()).value.value, (await events.next()).value.payload];
+  await changes.next();
+  await write("1");
+  assert.deepEqual(await read(), ["1", "1"]);
+  await write("2");
+
+  const refuse = (socket) => socket.destroy();
+  server.on("connection", refuse);
+  for (const relay of relays) relay.cut();
+  await until(() => mirror.isStale);
+  server.off("connection", refuse);
+  assert.deepEqual(await read(), ["2", "2"]);
+  await assert.rejects(changes.throw(new Error("of the application")), /of the application/);
+  await write("3");
+  assert.deepEqual(await read(), ["3", "3"]);
 });
 
 test("a waiting loop survives a garbage collection", async () => {

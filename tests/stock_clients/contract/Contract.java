@@ -84,6 +84,7 @@ public class Contract {
       case "list": return client.list(name).map(Entry::getKey).collect(joining(" "));
       case "counter": return String.valueOf(client.getCounter(name));
       case "drain": registrations.get(arguments.get(2)).drain(Duration.ZERO); return "";
+      case "close": client.close(); return "";
       case "proceed": gates.get(name).release(); return "";
       case "sell": sell(client, name, arguments.get(1), emit); return null;
       case "keys": client.watch(name, change -> emit.accept(change.key() + "=" + change.text().orElse(""))); return null;

@@ -44,6 +44,9 @@ def call(verb, words, timeout):  # noqa: PLR0912  one case for each verb
             return [int(client.counter.get(key))]
         case "drain", [_, _, port]:
             registrations[port].drain(0)
+        case "close", _:
+            resources.close()
+            client.close()
         case "proceed", [key]:
             gates[key].put(None)
         case "add", [key, amount]:

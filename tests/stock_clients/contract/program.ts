@@ -36,6 +36,7 @@ const verbs: Record<string, Verb> = {
   register: ([service, address, port]) =>
     client.register({ service, address, port: Number(port) }).then((made) => registrations.set(port, made)).then(none),
   drain: ([, , port]) => registrations.get(port)!.drain({ wait: 0 }).then(none),
+  close: async () => (client.close(), []),
   proceed: async ([key]) => (gates.get(key)!(), []),
   resolve: ([service], options) => client.resolve(service, options).then(describe),
   async *watch([service]) {

@@ -97,6 +97,9 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		return []string{fmt.Sprint(value)}, err
 	case "drain":
 		return nil, client.Drain(ctx, &gossip.Registration{Service: name, Address: arguments[1], Port: uint32(parse(arguments[2]))}, 0)
+	case "close":
+		client.Close()
+		return nil, nil
 	case "proceed":
 		gate, _ := gates.Load(name)
 		gate.(chan bool) <- true

@@ -35,7 +35,9 @@ import java.util.concurrent.Executors;
 import java.util.concurrent.Future;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.function.Consumer;
 import java.util.function.Function;
+import java.util.function.IntFunction;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -56,7 +58,8 @@ class GossipClientTest {
 
     void reject(String reason, Map<String, String> metadata) {
       var info = ErrorInfo.newBuilder().setReason(reason).putAllMetadata(metadata).build();
-      responses.onError(StatusProto.toStatusRuntimeException(com.google.rpc.Status.newBuilder().setCode(14).addDetails(Any.pack(info)).build()));
+      int code = (reason.equals("PERMISSION_DENIED") ? Status.Code.PERMISSION_DENIED : Status.Code.UNAVAILABLE).value();
+      responses.onError(StatusProto.toStatusRuntimeException(com.google.rpc.Status.newBuilder().setCode(code).addDetails(Any.pack(info)).build()));
     }
 
     void breakOff() {
@@ -72,7 +75,7 @@ class GossipClientTest {
   void start() throws IOException {
     var builder = NettyServerBuilder.forAddress(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0));
     for (var service : List.of(ClusterServiceGrpc.getServiceDescriptor(), KeyValueServiceGrpc.getServiceDescriptor(),
-        CounterServiceGrpc.getServiceDescriptor(), DiscoveryServiceGrpc.getServiceDescriptor())) {
+        CounterServiceGrpc.getServiceDescriptor(), DiscoveryServiceGrpc.getServiceDescriptor(), EventServiceGrpc.getServiceDescriptor())) {
       var definition = ServerServiceDefinition.builder(service);
       service.getMethods().forEach(method -> definition.addMethod(script(method)));
       builder.addService(definition.build());
@@ -281,6 +284,60 @@ class GossipClientTest {
     assertTrue(mirror.get().isStale());
     released.complete(null);
     assertEquals(List.of(2, 2), List.of(seen.take(), seen.take()));
+  }
+
+  @Test
+  void aKeyWatchOutlastsItsListenerAndReportsADenial() throws Exception {
+    checkListenerAndDenial(listener -> client.watch("", change -> listener.accept(Integer.valueOf(change.key()))),
+        sync("CURRENT", true).build(), number -> event("PUT", "" + number).build());
+  }
+
+  @Test
+  void aSubscriptionOutlastsItsListenersAndReportsADenial() throws Exception {
+    var gap = new CompletableFuture<Void>();
+    Runnable onGap = () -> {
+      gap.complete(null);
+      throw new AssertionError("of the application");
+    };
+    checkListenerAndDenial(listener -> client.subscribe(List.of("*"), event -> listener.accept(Integer.valueOf(event.getTopic())), onGap),
+        EventServiceSubscribeResponse.newBuilder().setKind(SubscriptionEventKind.SUBSCRIPTION_EVENT_KIND_CURRENT).build(),
+        number -> EventServiceSubscribeResponse.newBuilder().setKind(SubscriptionEventKind.SUBSCRIPTION_EVENT_KIND_EVENT)
+            .setEvent(Event.newBuilder().setTopic("" + number)).build());
+    assertTrue(gap.isDone());
+  }
+
+  @Test
+  void aServiceWatchOutlastsItsListenerAndReportsADenial() throws Exception {
+    checkListenerAndDenial(listener -> client.watchService("shop", instances -> listener.accept(instances.size())),
+        DiscoveryServiceWatchResponse.newBuilder().setUnchanged(true).build(),
+        number -> DiscoveryServiceWatchResponse.newBuilder().setIsDelta(true).addInstances(Instance.newBuilder().setPort(number)).build());
+  }
+
+  /** The listener first blocks, and then always throws. Each call begins with {@code greeting}. */
+  private void checkListenerAndDenial(Function<Consumer<Integer>, ResumingStream> open, Object greeting, IntFunction<Object> item) throws Exception {
+    var released = new CompletableFuture<Void>();
+    var seen = new LinkedBlockingQueue<Integer>();
+    var opened = begin(unused -> open.apply(number -> {
+      seen.add(number);
+      released.join();
+      throw new AssertionError("of the application");
+    }));
+    Call first = calls.take();
+    List.of(greeting, item.apply(1)).forEach(first.responses()::onNext);
+    assertEquals(1, seen.take());
+    first.responses().onNext(item.apply(2));
+    ResumingStream stream = opened.get();
+    write(1); // the listener holds up no call
+    released.complete(null);
+    assertEquals(2, seen.take());
+
+    first.reject("PERMISSION_DENIED", Map.of());
+    calls.take().reject("PERMISSION_DENIED", Map.of());
+    Call allowed = calls.take();
+    assertEquals("PERMISSION_DENIED", stream.problem().orElseThrow().reason());
+    List.of(greeting, item.apply(3)).forEach(allowed.responses()::onNext);
+    assertEquals(3, seen.take());
+    assertNull(stream.problem().orElse(null));
   }
 
   @Test
