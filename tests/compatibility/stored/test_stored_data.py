@@ -44,9 +44,14 @@ ADVICE = (
 )
 
 
+def extract_archive(path: Path, target: Path) -> None:
+    with tarfile.open(path) as archive:
+        archive.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no filters
+        archive.extractall(target)  # noqa: S202  the archives are part of the tests
+
+
 def unpack(name: str, directory: str, target: Path) -> Path:
-    with tarfile.open(FOLDER / f"{name}.tar.xz") as archive:
-        archive.extractall(target, filter="data")
+    extract_archive(FOLDER / f"{name}.tar.xz", target)
     return target / directory
 
 

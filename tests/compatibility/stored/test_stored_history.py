@@ -7,7 +7,6 @@
 from __future__ import annotations
 
 import json
-import tarfile
 import time
 from pathlib import Path
 from typing import Any
@@ -18,13 +17,13 @@ from gossip_grpc import Config, Node
 from gossip_grpc.peers import driver
 from gossip_grpc.storage import copies
 from tests.compatibility.stored import FOLDER, read, read_own_address
+from tests.compatibility.stored.test_stored_data import extract_archive
 
 
 @pytest.fixture(params=sorted(FOLDER.glob("history/*.json")), ids=lambda path: path.stem)
 def recorded(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> dict[str, Any]:
     """Unpack a recording into `tmp_path`, set the wall clock to its time, and return its expected contents."""
-    with tarfile.open(request.param.with_suffix(".tar.xz")) as archive:
-        archive.extractall(tmp_path, filter="data")
+    extract_archive(request.param.with_suffix(".tar.xz"), tmp_path)
     contents: dict[str, Any] = json.loads(request.param.read_text())
     began = contents["at"] - time.monotonic()
     monkeypatch.setattr(time, "time", lambda: began + time.monotonic())  # versions and values expire
