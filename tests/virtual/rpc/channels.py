@@ -115,6 +115,11 @@ class AsyncChannel(Channel):
         if self.is_closed:
             raise grpc.aio.UsageError("Channel is closed.")
 
+    async def wait_for_state_change(self, state):
+        """The loss of a connection is reported only with the result of the next dial."""
+        count = len(self._connections)
+        await self._changes.wait(lambda: self.get_state() is not state or len(self._connections) > count)
+
     async def channel_ready(self):
         await self._changes.wait(lambda: self.is_closed or self.get_state(True) is ChannelConnectivity.READY)
         self.check_open()
