@@ -230,6 +230,7 @@ async def test_if_the_writer_is_unreachable_another_node_is_asked_for_its_writes
         await c.first.kv.put("a", "1")
         await compare(c.nodes[2], c.nodes[0])
         membership = c.nodes[1].engine.membership
+        monkeypatch.setattr(PeerDirectory, "record_contact", lambda *_: None)  # a heartbeat would undo the failures
         membership.directory.record_failure(membership.directory.peer("n0"))
         membership.directory.record_failure(membership.directory.peer("n0"))
         asked = mute(c.nodes[1], monkeypatch)
