@@ -109,7 +109,7 @@ async def test_an_embedded_node_joins_and_hands_over_its_writes(cluster):
 async def test_a_killed_node_is_declared_dead(cluster):
     node = await NodeProcess.start("--node-id", "victim", "--join", cluster.all[0].peer_address)
     try:
-        await processes.agree([*cluster.all, node])
+        await processes.agree([*cluster.all, node], members=4)  # a node syncs before it announces itself
         node.kill()
         await wait_for(cluster.b.members, lambda found: ("victim", "dead") in [(m.node_id, m.status) for m in found])
     finally:
