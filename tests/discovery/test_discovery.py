@@ -989,7 +989,8 @@ async def test_a_hung_disk_is_logged_once_and_the_file_is_reloaded_afterwards(
     monkeypatch.setattr(input_files, "read_text", hang)
     try:
         await until_logged(caplog, "reading it takes more than")
-        await asyncio.sleep(5 * (definitions.FILE_POLL_INTERVAL + definitions.FILE_READ_TIMEOUT))  # more polls
+        # No event shows that further polls have changed nothing.
+        await asyncio.sleep(5 * (definitions.FILE_POLL_INTERVAL + definitions.FILE_READ_TIMEOUT))
         assert (logged(caplog, "reading it takes more than"), len(reads)) == (1, 1)
     finally:
         answers.set()

@@ -40,7 +40,7 @@ CRASHED = "Fatal Python error: Segmentation fault"
 
 
 async def output(node: Node, *arguments: str, until: str | None = None, **variables: str) -> str:
-    """All that a program prints, on stderr too; or the first line that begins so, of a program that goes on."""
+    """Return a program's stdout and stderr, or only the first line that begins with `until`."""
     printed = ""
     async with python(node, *arguments, PYTHONFAULTHANDLER="1", **variables) as program:
         assert program.stdout is not None

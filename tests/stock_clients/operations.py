@@ -328,7 +328,7 @@ async def test_a_rotated_cluster_key_fails_no_call_and_drops_no_instance(stack, 
             )
         await asyncio.sleep(RELOAD_SECONDS)
         replace_file(cluster_key, new)
-        await asyncio.sleep(3)  # as above
+        await asyncio.sleep(3)  # the node checks idle streams once a second
 
 
 async def test_a_rotated_certificate_fails_no_call_and_drops_no_instance(
@@ -348,7 +348,7 @@ async def test_a_rotated_certificate_fails_no_call_and_drops_no_instance(
         cluster_key.with_name("client.key").replace(variables["GOSSIP_TLS_KEY"])
         await asyncio.gather(asyncio.sleep(RELOAD_SECONDS), *(wait_until_closed(*one) for one in old_sockets.items()))
         replace_file(cluster_key, kept)
-        await asyncio.sleep(3)  # as above
+        await asyncio.sleep(3)  # the node checks idle streams once a second
 
 
 async def test_a_client_with_a_list_stays_at_its_node_when_the_connection_ages(stack, connect):

@@ -85,7 +85,7 @@ async def test_later_writes_do_not_postpone_a_commit(tmp_path):
         first = submit_write(node)
         while node.storage.saved_ticket < first:
             submit_write(node)
-            await asyncio.sleep(writer.COMMIT_DELAY / 3)
+            await asyncio.sleep(writer.COMMIT_DELAY / 3)  # each write arrives within the last one's delay
 
 
 @pytest.mark.timings(range(1))

@@ -56,7 +56,7 @@ class Certificates:
                 self._log_flaws(watched, names)
 
     def _log_flaws(self, watched: ReloadingCredentials, peer_names: tuple[str, ...]) -> None:
-        """A restart loads the files that a reload has rejected. It goes on, because some callers may accept them."""
+        """Warn of files that a reload would reject. The node starts anyway, because some callers may accept them."""
         from gossip_grpc.security.suitability import list_flaws  # noqa: PLC0415  cryptography takes time to import
 
         with suppress(ValueError):  # gRPC's parser is more lenient
