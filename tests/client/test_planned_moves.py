@@ -28,7 +28,7 @@ def _hurry(monkeypatch):
     shorten(monkeypatch, stream_moves, "OVERLAP_PERIOD", 0.1)
     lengthen(monkeypatch, stream_moves, "TRIAL_TIMEOUT")
     shorten(monkeypatch, stream_moves, "RENEWAL_RETRY_INTERVAL", 0.05)
-    monkeypatch.setattr(connector, "CREDENTIALS_POLL_INTERVAL", 0.0)
+    shorten(monkeypatch, connector, "CREDENTIALS_POLL_INTERVAL", 0.0)
     shorten(monkeypatch, certificates, "CREDENTIALS_POLL_INTERVAL", 0.05)
     for name in ("MIN_TOLERATED_DELAY", "MAX_TOLERATED_DELAY"):  # a busy machine must not cause a move
         lengthen(monkeypatch, heartbeats, name)

@@ -30,7 +30,7 @@ from tests.discovery.test_dns import query
 from tests.support.nodes import agree, config, until, wait_until
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE
-from tests.support.timing import shorten
+from tests.support.timing import lengthen, outlast, shorten
 from tests.web.test_http import ask as ask_http
 
 
@@ -144,7 +144,7 @@ def test_an_instance_that_only_a_restart_has_made_unhealthy_stays_after_a_reconn
 
 @pytest.mark.real
 async def test_watches_templates_and_channels_keep_their_instances_through_a_restart(monkeypatch):
-    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
     [address] = free_ports(1)
     node = Node(config(client_listen=address))
     async with AsyncClient(address, sessions=False) as client:
@@ -222,7 +222,7 @@ async def test_the_record_of_an_unchecked_instance_has_the_code_and_the_text(nod
 
 
 async def test_dns_and_prometheus_deny_no_service_while_instances_may_register_again(monkeypatch):
-    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
 
     async def answers(node, service):
         records = await ask_dns(node, query(f"{service}.service.gossip"))
@@ -234,12 +234,12 @@ async def test_dns_and_prometheus_deny_no_service_while_instances_may_register_a
         assert await answers(first, "other") == (RCODE.NXDOMAIN, 200)
         assert [await answers(b, "web"), await answers(b, "other")] == [(RCODE.NOERROR, 200), (RCODE.SERVFAIL, 503)]
         assert (await ask_http(b.http_address, "/sd/prometheus?service=web,other")).status == 200
-        monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 0)
+        await outlast(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
         assert await answers(b, "other") == (RCODE.NXDOMAIN, 200)
 
 
 async def test_a_node_that_joins_an_established_cluster_denies_a_service_at_once(monkeypatch):
-    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
     now = time.time_ns
     monkeypatch.setattr(time, "time_ns", lambda: now() - 7200 * 10**9)
     async with Node(config()) as first:
@@ -252,7 +252,7 @@ async def test_a_node_that_joins_an_established_cluster_denies_a_service_at_once
 
 @pytest.mark.parametrize("is_peer_old", [False, True])
 async def test_a_rolling_restart_of_an_established_cluster_gives_no_servfail(monkeypatch, tmp_path, is_peer_old):
-    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
     a_address, b_address = free_ports(2)
     settings = {"join": (a_address, b_address), "dns_listen": "127.0.0.1:0", "bootstrap_window": 0.1}
     a = Node(config("a", peer_listen=a_address, data_dir=str(tmp_path / "a"), **settings))
@@ -281,7 +281,7 @@ async def test_a_rolling_restart_of_an_established_cluster_gives_no_servfail(mon
 
 
 async def test_a_restarted_node_gives_prometheus_no_partial_list_while_members_are_down(monkeypatch, tmp_path):
-    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
     a = Node(config(data_dir=str(tmp_path), bootstrap_window=0.1))
     async with a, Node(config("b", a, data_dir=str(tmp_path / "b"))) as b:
         await b.wait_ready()
@@ -289,12 +289,12 @@ async def test_a_restarted_node_gives_prometheus_no_partial_list_while_members_a
     async with a:
         await a.wait_ready()
         assert (await ask_http(a.http_address, "/sd/prometheus")).status == 503
-        monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 0)
+        await outlast(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
         assert len(json.loads((await ask_http(a.http_address, "/sd/prometheus")).text)) == 1
 
 
 async def test_a_restarted_node_answers_while_a_minority_is_down_and_after_it_is_isolated(monkeypatch, tmp_path):
-    monkeypatch.setattr(instance_lists, "REREGISTRATION_PERIOD", 3600)
+    lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
     async with Node(config("b")) as b:
         a = Node(config("a", b, data_dir=str(tmp_path), dns_listen="127.0.0.1:0"))
         async with a, Node(config("c", b)) as c:

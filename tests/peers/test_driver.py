@@ -22,7 +22,7 @@ from gossip_grpc.wire.links import PROTOCOL_VERSION
 from tests.peers.test_channels import relayed
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
-from tests.support.timing import shorten
+from tests.support.timing import outlast, shorten
 
 HANG = b"hang"
 JUNK = b"\xff\xff\xff\xff"
@@ -117,7 +117,7 @@ async def test_an_unused_address_is_not_redialled_for_long(monkeypatch: pytest.M
     await made.close_idle()
     kept = made._channels  # noqa: SLF001  gRPC dials in its own time
     assert kept, "it may still be called again"
-    monkeypatch.setattr(channels, "DISCONNECTED_IDLE_TIMEOUT", 0.0)
+    await outlast(monkeypatch, channels, "DISCONNECTED_IDLE_TIMEOUT")
     await made.close_idle()
     assert not kept
 

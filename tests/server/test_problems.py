@@ -18,7 +18,7 @@ from gossip_grpc.server.diagnostics import vitals
 from gossip_grpc.server.diagnostics.problems import list_problems
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
-from tests.support.timing import shorten
+from tests.support.timing import outlast, shorten
 
 
 @pytest.fixture
@@ -97,7 +97,7 @@ async def test_a_failed_task_is_reported_without_the_exception_message(
     assert failures["checking services"].count == 2
     assert "secret" not in repr(failures)
     assert "housekeeping" not in failures, "it has not failed"
-    monkeypatch.setattr(module, "FAILURE_DISPLAY_SECONDS", 0.0)
+    await outlast(monkeypatch, module, "FAILURE_DISPLAY_SECONDS")
     assert told(node) == []
 
 

@@ -395,14 +395,20 @@ async def test_a_joining_node_without_data_rejects_reads() -> None:
 
 
 async def test_a_call_without_a_deadline_waits_for_a_while(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(session_waits, "DEFAULT_WAIT_TIMEOUT", 0.05)
+    shorten(monkeypatch, session_waits, "DEFAULT_WAIT_TIMEOUT", 0.05)
     async with cluster() as c, grpc.aio.insecure_channel(c.nodes[1].client_address) as channel:
         stub: Any = kv_pb2_grpc.KeyValueServiceStub(channel)
-        request = kv_pb2.KeyValueServiceGetRequest(key="a", session=lost_session())
+        request = kv_pb2.KeyValueServiceGetRequest(key="a", session=pending_session(c.nodes[0]))
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await stub.Get(request)
         assert caught.value.code() is grpc.StatusCode.DEADLINE_EXCEEDED
-        assert "n9/7:3" in str(caught.value.details())
+        assert f"{c.nodes[0].engine.store.origin}:1000" in str(caught.value.details())
+
+
+def pending_session(writer: Node) -> common_pb2.Session:
+    """A session with a write that never arrives. The write does not count as lost, because its node is running."""
+    origin = common_pb2.Origin(node_id=writer.config.node_id, generation=writer.engine.store.origin.generation)
+    return common_pb2.Session(clock=1, dots=[common_pb2.Dot(origin=origin, sequence=1000)])
 
 
 def lost_session() -> common_pb2.Session:
@@ -571,7 +577,7 @@ async def test_an_embedded_node_waits_for_the_writes_of_a_session_from_another_n
         with pytest.raises(DeadlineError) as caught:
             await c.nodes[1].reach(Session.from_message(lost_session()), patience=0.05)
         assert caught.value.metadata["missing"] == "n9/7:3"
-        monkeypatch.setattr(session_waits, "DEFAULT_WAIT_TIMEOUT", 0.05)
-        request = set_pb2.SetServiceGetRequest(key="s", session=lost_session())
+        shorten(monkeypatch, session_waits, "DEFAULT_WAIT_TIMEOUT", 0.05)
+        request = set_pb2.SetServiceGetRequest(key="s", session=pending_session(c.nodes[0]))
         with pytest.raises(DeadlineError):
             await c.nodes[1].run(ClientCall(lambda stubs: stubs.set.Get, request, str))

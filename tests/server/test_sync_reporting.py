@@ -19,11 +19,13 @@ from dnslib import RCODE, DNSRecord
 from structlog.testing import capture_logs
 
 from gossip_grpc.client import AsyncClient, SyncStatus, UnavailableError
+from gossip_grpc.common import instance_lists
 from gossip_grpc.discovery.dns_zone import DnsZone
 from gossip_grpc.embedding.node import Node
 from tests.cli.test_template import WEB, rendered, running, until_written
 from tests.support.nodes import cluster, config, take, until
 from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.timing import outlast
 
 STREAMS: dict[str, Callable[..., Any]] = {
     "keys": lambda client, **options: client.kv.watch("", **options),
@@ -169,10 +171,9 @@ async def test_status_health_and_metrics_name_the_problem_while_the_node_stays_r
 
 
 async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_sync(monkeypatch) -> None:
-    monkeypatch.setattr("gossip_grpc.common.instance_lists.REREGISTRATION_PERIOD", 0)
     async with without_seed(bootstrap_window=0.1) as (node, seed):
         await node.wait_ready()
-        await node.renew("local", 80)
+        await node.renew("local", 80, ttl=3600)
 
         def codes() -> list[int]:
             zone = DnsZone(node.engine, "", "gossip")
@@ -180,10 +181,12 @@ async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_s
             questions = [bytes(DNSRecord.question(f"{name}.gossip").pack()) for name in names]
             return [DNSRecord.parse(zone.answer_query(question)).header.rcode for question in questions]
 
+        await outlast(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
         assert codes() == [RCODE.SERVFAIL] * 3 + [RCODE.NOERROR] * 2
         assert (await get(node, "/sd/prometheus"))[0] == 503
         await seed.start()
         await until(lambda: node.engine.sync_state.has_synced)
+        await outlast(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
         assert codes() == [RCODE.NXDOMAIN, RCODE.NOERROR, RCODE.NXDOMAIN, RCODE.NOERROR, RCODE.NOERROR]
         assert (await get(node, "/sd/prometheus"))[0] == 200
 

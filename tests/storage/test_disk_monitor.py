@@ -34,7 +34,7 @@ from gossip_grpc.server.diagnostics import disk
 from tests.support.nodes import agree, config, settle, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, outlast, shorten
 from tests.web.test_http import ask
 
 SERVING, NOT_SERVING = health_pb2.HealthCheckResponse.SERVING, health_pb2.HealthCheckResponse.NOT_SERVING
@@ -243,7 +243,8 @@ async def test_a_hung_disk_rejects_only_the_writes_that_would_not_wait_for_it(tm
             while await put(channel, f"hasty{attempt}", 0.5).code() is grpc.StatusCode.DEADLINE_EXCEEDED:
                 attempt += 1
             assert a.engine.store.registers.get(f"hasty{attempt}") is None
-            monkeypatch.setattr(disk, "DEFAULT_WRITE_PATIENCE", 0.2)
+            shorten(monkeypatch, disk, "DEFAULT_WRITE_PATIENCE", 0.2)
+            await asyncio.sleep(disk.DEFAULT_WRITE_PATIENCE)
             entries = kv_pb2.KeyValueServicePutManyRequest(entries=[{"key": "many", "value": {"text": "1"}}])
             for call in (
                 put(channel, "no deadline", None),
@@ -259,12 +260,12 @@ async def test_a_hung_disk_rejects_only_the_writes_that_would_not_wait_for_it(tm
 
 
 async def test_a_hung_disk_rejects_no_write_without_another_member(tmp_path, monkeypatch):
-    monkeypatch.setattr(disk, "DEFAULT_WRITE_PATIENCE", 0.0)
     async with Node(config(data_dir=str(tmp_path))) as node, grpc.aio.insecure_channel(node.client_address) as channel:
         await put(channel, "first", DEADLINE)
         with broken_disk(node, "hung"):
             waiting = put(channel, "waiting", DEADLINE)
             await until(lambda: node.running.disk.problem)
+            await outlast(monkeypatch, disk, "DEFAULT_WRITE_PATIENCE")
             assert await put(channel, "memory", None, common_pb2.DURABILITY_MEMORY).code() is grpc.StatusCode.OK
         await waiting
 

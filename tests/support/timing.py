@@ -1,5 +1,6 @@
 """Tests keep the shipped intervals on virtual time, where a wait is free, and change them only on real time."""
 
+import asyncio
 import sys
 
 import pytest
@@ -23,3 +24,11 @@ def lengthen(monkeypatch: pytest.MonkeyPatch, *target) -> None:
     """Keep a timeout of the package from expiring on real time, where a busy machine can exceed it."""
     if not IS_VIRTUAL:
         monkeypatch.setattr(*target, DEADLINE)
+
+
+async def outlast(monkeypatch: pytest.MonkeyPatch, module, name: str) -> None:
+    """Let a period of the package pass. On real time, the period becomes zero instead."""
+    if IS_VIRTUAL:
+        await asyncio.sleep(getattr(module, name) + 0.001)
+    else:
+        monkeypatch.setattr(module, name, 0.0)

@@ -55,9 +55,10 @@ from gossip_grpc.watch import views as key_views
 from gossip_grpc.watch.log import MAX_WATCHER_LAG, KeyLog, Watchers, WatchLog
 from gossip_grpc.watch.views import CounterView, KeyValueView, SetView
 from gossip_grpc.wire.common import encode_timestamp
-from tests.support.nodes import config, read_into, take, until
+from tests.support.nodes import agree, config, read_into, take, until
 from tests.support.processes import DEADLINE
 from tests.support.samples import B, new_engine, register
+from tests.support.timing import shorten
 
 T = TypeVar("T")
 Response = (
@@ -507,11 +508,12 @@ async def test_the_log_is_kept_while_watched_and_for_some_minutes_afterwards(mon
     await take(second, 1)
     await first.aclose()
     assert is_on(watched)
-    monkeypatch.setattr(watching, "LOG_LINGER_SECONDS", 0.0)
+    shorten(monkeypatch, watching, "LOG_LINGER_SECONDS", 0.0)
     await second.aclose()
     watched.put("k")
     watched.changes.refresh()
     assert len(watched.changes.log) == 1
+    await asyncio.sleep(watching.LOG_LINGER_SECONDS)
     await until(lambda: not is_on(watched))
     assert (len(watched.changes.log), watched.changes.log.size) == (0, 0)
     watched.put("k")
@@ -522,12 +524,12 @@ async def test_the_log_is_kept_while_watched_and_for_some_minutes_afterwards(mon
 
 async def test_a_watcher_that_resumes_within_the_linger_period_keeps_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = Watched()
-    monkeypatch.setattr(watching, "LOG_LINGER_SECONDS", 0.01)
+    shorten(monkeypatch, watching, "LOG_LINGER_SECONDS", 0.01)
     async with aclosing(watched.kv()) as stream:
         token = (await take(stream, 1))[-1].resume_token
     async with aclosing(watched.kv("", token)) as stream:
         await take(stream, 1)
-        await asyncio.sleep(0.03)  # longer than the linger time, to show that nothing happens then
+        await asyncio.sleep(2 * watching.LOG_LINGER_SECONDS)  # to show that nothing happens then
         watched.put("k")
         assert told(await take(stream, 1)) == ["put k >v"]
 
@@ -535,10 +537,11 @@ async def test_a_watcher_that_resumes_within_the_linger_period_keeps_the_log(mon
 async def test_a_token_from_before_the_log_was_dropped_causes_a_reset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watching, "LOG_LINGER_SECONDS", 0.0)
+    shorten(monkeypatch, watching, "LOG_LINGER_SECONDS", 0.0)
     watched = Watched()
     async with aclosing(watched.kv()) as stream:
         token = (await take(stream, 1))[-1].resume_token
+    await asyncio.sleep(watching.LOG_LINGER_SECONDS)
     await until(lambda: not is_on(watched))
     watched.put("unseen")
     async with aclosing(watched.kv("", token)) as stream:
@@ -934,9 +937,10 @@ async def test_errors_reach_watchers_with_their_reason(node: Node) -> None:
 
 
 async def test_a_snapshot_reflects_the_session_or_the_watch_fails(monkeypatch: pytest.MonkeyPatch, node: Node) -> None:
-    monkeypatch.setattr(session_waits, "DEFAULT_WAIT_TIMEOUT", 0.01)
-    unknown = Session(1, (Dot(ClientOrigin("x", 1), 1),))
-    async with AsyncClient(node.client_address, session=unknown) as client:
+    shorten(monkeypatch, session_waits, "DEFAULT_WAIT_TIMEOUT", 0.01)
+    async with Node(config("writer", node)) as writer, AsyncClient(node.client_address) as client:
+        await agree(node, writer)
+        client.session = Session(1, (Dot(ClientOrigin("writer", writer.engine.store.origin.generation), 1000),))
         groups: list[Any] = [client.kv, client.counter, client.set]
         for group in groups:
             with pytest.raises(DeadlineError) as caught:
