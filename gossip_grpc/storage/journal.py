@@ -171,6 +171,7 @@ class Journal:
         retention: the seconds after which a row is removed.
         position: describes the node's data at startup. If the journal was closed at another one, it has a gap.
         founded_at: the Unix time at which the node began without data; None if it has loaded some.
+        prefixes: those of the recorded keys. The history of a prefix that the last run lacked begins now.
 
     Attributes:
         displaced_rows: the number of displaced writes that were appended.
@@ -187,10 +188,12 @@ class Journal:
         position: str,
         node_id: str,
         founded_at: float | None = None,
+        prefixes: Sequence[str] = ("",),
     ) -> None:
         self.displaced_rows = self.dropped_rows = self.used_bytes = 0
         self._path = path
         self._founded_at = founded_at
+        self._prefixes = dict.fromkeys(prefixes, 0.0)  # the Unix time at which each was added; 0 if with the journal
         self._progress_at = time.monotonic()
         self._max_bytes = max_bytes
         self._retention = retention
@@ -347,6 +350,7 @@ class Journal:
         """Nobody knows which date is right. Rows may have expired early, or have times at which no reader looks."""
         now = time.time()
         self._start = min(self._start, now)
+        self._prefixes = {prefix: min(added_at, now) for prefix, added_at in self._prefixes.items()}
         self._gaps = [Gap(min(gap.start, now), min(gap.end, now), gap.cause) for gap in self._gaps]
         self._add_gap(Gap(self._start, now, cause))
         self._next_expiry = time.monotonic() + min(self._retention, DATE_STEP_GRACE)
@@ -377,6 +381,7 @@ class Journal:
         if stored is not None and self._start_position is not None:
             state = json.loads(stored[0])
             self._start, self._founded_at = state["start"], state.get("founded_at")
+            self._date_prefixes(state.get("prefixes", self._prefixes))  # 0.9.0 stores none
             gaps, self._gaps = self._gaps, [Gap(*gap) for gap in state["gaps"]]
             if state["position"] != self._start_position:
                 cause = "the node did not stop gracefully, or its data or history_prefixes changed"
@@ -388,6 +393,15 @@ class Journal:
         self._start_position = None
         self._save_batch(database, 0)
         return database
+
+    def _date_prefixes(self, stored: dict[str, float]) -> None:
+        """Keep the times of the last run's prefixes, also for those that are now part of a shorter one."""
+        current = tuple(self._prefixes)
+        self._prefixes = {
+            prefix: _find_added_time(stored, prefix, default=self._started_at)
+            for prefix in (*current, *stored)
+            if prefix.startswith(current)
+        }
 
     def _add_gap(self, gap: Gap) -> None:
         gaps = self._gaps.copy()  # the event loop reads the old list
@@ -425,6 +439,7 @@ class Journal:
             "gaps": self._gaps,
             "position": position,
             "founded_at": self._founded_at,
+            "prefixes": self._prefixes,
         }
         database.execute("INSERT OR REPLACE INTO state VALUES (0, ?)", (json.dumps(state),))
 
@@ -496,6 +511,7 @@ class Journal:
             "SELECT max(author) FROM versions WHERE key = ? AND rank = ? AND recorded_at >= ?",
             (key, selection.live_rank, cutoff),
         ).fetchone()
+        cutoff = max(cutoff, _find_added_time(self._prefixes, key, default=0))
         start = max(self._start, cutoff)
         gaps = [gap for gap in self._gaps if gap.end >= start]
         return Page(rows, has_more, author, start, gaps, self._founded_at if cutoff < self._start else None)
@@ -513,6 +529,11 @@ def estimate_delete_bytes(key_bytes: int, value_bytes: int) -> int:
     # The other fields depend on the names of the node and the client, and a smaller row can waste more of a page.
     table_bytes = max(count_table_bytes(2 * key_bytes + value_bytes + other) for other in (70, 160))
     return table_bytes + 3 * key_bytes + 150
+
+
+def _find_added_time(prefixes: dict[str, float], key: str, *, default: float) -> float:
+    """Return the Unix time since which a key, or all of a prefix, has been recorded."""
+    return min((added_at for prefix, added_at in prefixes.items() if key.startswith(prefix)), default=default)
 
 
 def _insert_rows(database: sqlite3.Connection, rows: Sequence[Row]) -> None:

@@ -163,6 +163,21 @@ async def test_an_overwrite_reports_a_value_that_no_journal_has_seen(tmp_path, m
             assert (done.exit_code, "1 key, such as 'u/1'" in done.stderr) == (6, True)
 
 
+@pytest.mark.parametrize(("before", "code"), [("flags/", 6), ("u/1", 6), ("u/", 0), ("*", 0)])
+@pytest.mark.parametrize("after", ["u/", "*"])
+async def test_the_history_of_a_prefix_begins_when_it_is_added(before, after, code, tmp_path, monkeypatch):
+    monkeypatch.setattr(history_coverage, "REPLICATION_MARGIN", 0)
+    async with Node(config(history_prefixes=before, data_dir=str(tmp_path))) as node:
+        await node.kv.put("u/2", "x")
+        await node.kv.delete("u/2")
+        await asyncio.sleep(1.1)  # a write counts as missed up to a second before a gap
+        until = time.time()
+        await asyncio.sleep(0.01)  # so that the restart's gap begins in a later millisecond
+    for _ in range(2):
+        async with Node(config(history_prefixes=after, data_dir=str(tmp_path))) as node:
+            assert (await restore(node, "1h", f"--until={until}", "--dry-run"))[0] == code
+
+
 async def test_a_gap_after_the_period_leaves_an_undo_complete(monkeypatch):
     monkeypatch.setattr(history_coverage, "REPLICATION_MARGIN", 0)
     async with Node(config(history_prefixes="*", history_max_bytes=1 << 20)) as node:

@@ -81,6 +81,7 @@ class HistoryRecorder:
             position=self._describe_position(stored_sequence),
             node_id=self._node_id,
             founded_at=None if stored_sequence else least_generation / 1000,
+            prefixes=self._prefixes,
         )
         self._store.registers.on_replaced = self._record_change
 
