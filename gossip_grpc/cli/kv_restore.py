@@ -35,14 +35,14 @@ from gossip_grpc.cli.history import (
     sources_as_json,
     version_as_json,
 )
-from gossip_grpc.cli.history_coverage import describe_missing, describe_unseen_writers, find_uncovered
+from gossip_grpc.cli.history_coverage import describe_missing, describe_unseen_writers
 from gossip_grpc.cli.several import warn_if_pattern
 from gossip_grpc.cli.times import PastTimeType, format_time
 from gossip_grpc.cli.undo import Outcome, Step
 from gossip_grpc.cli.values import count_bytes
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Client, Dot, History, Version
+    from gossip_grpc.client import Client, History, Version
 
 _UNSYNCED_ADVICE = (
     "nothing was written, because that could erase edits which this node has not seen. Run the command again when the "
@@ -172,10 +172,10 @@ def _find_previous_value(client: Client, key: str) -> Version:
     """Return the last value that was replaced or deleted. Exit if the history may lack a later one."""
     from gossip_grpc.client.operations.history import get_history  # noqa: PLC0415 - imports gRPC
 
-    listed: set[Dot] = set()
+    listed: list[Version] = []
 
     def select_earlier(page: History) -> Iterator[Version]:
-        listed.update(each.dot for each in page)
+        listed.extend(page)
         return (each for each in page if each.state != "current" and not each.is_delete)
 
     check_sources(found := search_pages(client, get_history(key, all_nodes=True), select_earlier, 1))
@@ -183,7 +183,7 @@ def _find_previous_value(client: Client, key: str) -> Version:
         advice = ". For several keys, pass --prefix and --since" * key.endswith(("/", "*"))
         fail(f"the history has no earlier value of {key!r}{advice}", code=EXIT_NOT_FOUND)
     version = found[0]
-    if version.replaced_by not in listed and find_uncovered(found.sources, version.ended_at or 0):
+    if undo.may_lack_later_value(listed[: listed.index(version) + 1], found.sources):
         fail(
             f"the last value of {key!r} may be in a gap of the history, so nothing was written. To restore the last "
             f"known one, pass its version, {short_id(version)}",

@@ -15,7 +15,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.history_coverage import has_missed
+from gossip_grpc.cli.history_coverage import find_uncovered, has_missed
 from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.errors import ConditionFailedError, GossipError
 
@@ -85,6 +85,16 @@ def plan_steps(changes: History, *, since: float, until: float = inf, overwrite:
 def read_node_time(changes: History) -> float:
     """Return the nodes' Unix time, because a fast clock on this machine would cut a TTL short."""
     return min((source.read_at for source in changes.sources if source.read_at), default=time.time())
+
+
+def may_lack_later_value(versions: Sequence[Version], sources: Sequence[HistorySource]) -> bool:
+    """Whether a key may have had an unlisted value after the oldest of its versions, which are given newest first."""
+    dots, by_node = {each.dot for each in versions}, {source.node_id: source for source in sources}
+    *later, oldest = versions
+    ended = [oldest, *(each for each in later if each.replaced_by is not None)]
+    if any(each.replaced_by not in dots and find_uncovered(sources, each.ended_at or 0) for each in ended):
+        return True
+    return any(_may_lack_previous(each, versions, by_node) for each in later)
 
 
 def _may_lack_previous(write: Version, versions: Sequence[Version], sources: Mapping[str, HistorySource]) -> bool:

@@ -120,9 +120,13 @@ async def test_a_token_for_a_part_of_the_prefix_is_told_so(allowed, tmp_path, mo
         assert (done.exit_code, "only a part of 'u/': 'u/a/'" in done.stderr) == (6, True)
 
 
-async def test_one_key_does_not_get_an_older_value_in_place_of_a_lost_one():
+@pytest.mark.parametrize("was_deleted", [False, True])
+async def test_one_key_does_not_get_an_older_value_in_place_of_a_lost_one(was_deleted):
     async with Node(config(history_prefixes="*", history_max_bytes=1 << 20)) as node:
-        for value in "older", bytes(600_000), "wrong":
+        await node.kv.put("k", "older")
+        if was_deleted:
+            await node.kv.delete("k")
+        for value in bytes(600_000), "wrong":
             await node.kv.put("k", value)
         failed = await command(node, "restore", "k")
         assert (failed.exit_code, await read_all(node)) == (6, {"k": "wrong"})
@@ -145,7 +149,7 @@ async def test_one_key_gets_its_exact_expiry_time_on_request():
         assert (failed.exit_code, await read_all(node)) == (1, {"k": "live"})
 
 
-async def test_an_overwrite_reports_a_value_that_no_journal_has_seen(tmp_path, monkeypatch):
+async def test_an_undo_reports_a_value_that_no_journal_has_seen(tmp_path, monkeypatch):
     monkeypatch.setattr(undo, "MAX_ARRIVAL_DELAY", 0)
     async with Node(config("a")) as a:
         settings = config("b", a, history_prefixes="*", data_dir=str(tmp_path))
@@ -159,6 +163,8 @@ async def test_an_overwrite_reports_a_value_that_no_journal_has_seen(tmp_path, m
         await asyncio.sleep(0.01)  # so that the journal restarts in a later millisecond
         async with Node(settings) as b:
             await agree(a, b)
+            single = await command(b, "restore", "u/1")
+            assert (single.exit_code, (await read_all(b))["u/1"]) == (6, "wrong")
             done = await command(b, "restore", "--prefix=u/", f"--since={since}", "--overwrite")
             assert (done.exit_code, "1 key, such as 'u/1'" in done.stderr) == (6, True)
 
