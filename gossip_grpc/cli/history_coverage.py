@@ -54,8 +54,9 @@ def describe_missing(changes: History, prefix: str, since: float, until: float) 
             yield f"the journal of {source.node_id} was not read"
     read = [source for source in changes.sources if not source.problem]
     whole = [source for source in read if prefix in (source.prefixes or [prefix])]
-    if read and not whole:
-        parts = ", ".join(sorted({repr(part) for source in read for part in source.prefixes}))
+    # A node of 0.9.0 names no prefixes, and probably has the same ones as its upgraded peers.
+    if (named := {part for source in read for part in source.prefixes}) and prefix not in named:
+        parts = ", ".join(sorted(map(repr, named)))
         yield f"history_prefixes or the client's permissions cover only a part of {prefix!r}: {parts}"
     if read and (period := find_uncovered(whole or read, since, until)):
         yield (

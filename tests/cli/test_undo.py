@@ -4,6 +4,7 @@ import asyncio
 import re
 import socket
 import time
+from dataclasses import replace
 
 import pytest
 
@@ -240,6 +241,13 @@ def test_a_node_that_was_away_neither_revives_an_old_delete_nor_fills_a_gap(vers
 def test_a_late_delete_from_a_node_without_a_journal_may_hide_a_value(own, arrival, is_doubtful):
     changes = History((version(20, None), version(-90, "x", "deleted", 20, arrival)), (*own, source("b")))
     assert [step.is_doubtful for step in undo.plan_steps(changes, since=MOMENT)] == [is_doubtful]
+
+
+@pytest.mark.parametrize(("kept", "is_partial"), [(("u/1",), True), (("u/",), False), ((), False)])
+def test_a_node_that_names_no_prefixes_does_not_vouch_for_the_whole_prefix(kept, is_partial):
+    changes = History((), (source("old"), replace(source("new"), prefixes=kept)))
+    missing = history_coverage.describe_missing(changes, "u/", MOMENT, MOMENT + 1)
+    assert any("only a part" in reason for reason in missing) == is_partial
 
 
 def test_journals_cover_each_others_gaps_unless_those_may_be_of_one_write():
