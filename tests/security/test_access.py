@@ -34,7 +34,7 @@ from gossip_grpc import (
 )
 from gossip_grpc.cli.root import root
 from gossip_grpc.client.results import KeyValueEventKind
-from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2, kv_pb2, peer_pb2
 from gossip_grpc.security import ReloadingValue, cluster_key
 from gossip_grpc.security.access import (
@@ -329,6 +329,24 @@ async def test_with_a_cluster_key_clients_need_a_token_and_no_certificate(file: 
         async with AsyncClient(node.client_address, security=ClusterKeyFile(key_file), token=new_token()) as client:
             with pytest.raises(PermissionDeniedError, match="not in the access file"):
                 await client.kv.get("k")
+
+
+def test_a_stream_ends_with_the_cluster_key_whose_token_has_opened_it(file: Path, key_file: str) -> None:
+    kept_key = cluster_key.new_key()
+    Path(key_file).write_text(f"{cluster_key.new_key()}\n{kept_key}")
+    keys = ReloadingValue(ClusterKeyFile(key_file, "a"))
+    node_guard = AccessGuard(ReloadingValue(AccessFile(str(file))), keys, AuditLog("a"))
+    check_removed, *other_checks = (
+        node_guard.stream_check(method("KeyValueService/Watch"), kv_pb2.KeyValueServiceWatchRequest(), Caller(token))
+        for token in (*keys.current.tokens, TOKENS[Role.READ])
+    )
+    check_removed()
+    Path(key_file).write_text(kept_key)
+    assert keys.refresh()
+    for check in other_checks:
+        check()
+    with pytest.raises(NotReadyError, match="not in the access file"):
+        check_removed()
 
 
 def test_a_certificate_is_identified_by_its_name_and_a_token_takes_precedence(file: Path) -> None:

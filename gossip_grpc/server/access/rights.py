@@ -344,16 +344,16 @@ class AccessGuard:
         if self.is_open:
             return None
         access = self._access
-        known = access.current if access else None
+        known, key_tokens = access.current if access else None, self._list_key_tokens()
         served = self._list_served(method, request, caller)
 
         def check() -> None:
-            nonlocal known
+            nonlocal known, key_tokens
             try:
                 self._trust.check(caller)
-                if access is None or access.current is known:
+                if access is None or (access.current is known and self._list_key_tokens() == key_tokens):
                     return
-                known = access.current
+                known, key_tokens = access.current, self._list_key_tokens()
                 self.authorize(method, copy(request), caller)
             except LocalError as error:  # retryable, since the client may have the new key or token by now
                 raise NotReadyError(str(error)) from None
@@ -415,6 +415,10 @@ class AccessGuard:
         """Return a value that changes when the keys or the access file are reloaded."""
         return id(self._access and self._access.current), id(self._credentials and self._credentials.current)
 
+    def _list_key_tokens(self) -> tuple[str, ...]:
+        """With an access file, the holder of a cluster key sends its token, and TLS asks for no certificate."""
+        return self._credentials.current.tokens if self._credentials else ()
+
     def _find_key_id(self, caller: Caller) -> str:
         """Return the id of a caller's cluster key. The certificate counts first, since a connection keeps its own."""
         if self._credentials is None or not (current := self._credentials.current).key_ids:
@@ -431,8 +435,7 @@ class AccessGuard:
         if self._access is None:
             return admin_rights(names[0] if names else "anyone")
         token = token_of(caller)
-        credentials = self._credentials.current if self._credentials else None
-        if token and credentials and token_hash(token) in map(token_hash, credentials.tokens):
+        if token and token_hash(token) in map(token_hash, self._list_key_tokens()):
             return admin_rights("cluster key")
         rights = self._access.current.find_rights(token, names)
         if rights is None:
