@@ -122,6 +122,8 @@ def _describe_doubt(entry: dict[str, str], row_text: str) -> str:
         return "a cell begins or ends with a space"
     if _COMMENT.match(row_text) or _COMMENT.match(key) or re.search(r"\s(#|//)", value):
         return "a cell looks like a comment"
+    if any(cell.endswith("\\") and f"{cell}|" in row_text for cell in (key, value)):
+        return "a cell ends at a | that Markdown would take as escaped"
     if _RULE.fullmatch(key) or key.rstrip(":") in ("Total", "TOTAL", "Grand Total", "Sum"):
         return "a key looks like a separator or a total"
     return "a cell has Markdown formatting" if key.startswith(("`", "**")) or value.startswith("`") else ""

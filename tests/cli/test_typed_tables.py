@@ -21,6 +21,7 @@ from tests.cli.test_history import read_all
         ("key,value\n#general,on\n", {"#general": "on"}, "like a comment"),
         ("key,value\na,on # why\n", {"a": "on # why"}, "like a comment"),
         ("|key|value|\n|a  |on   |\n", {"a": "on"}, ""),
+        ("| key | value |\n| a | x\\||\n", {"a": "x\\"}, "Markdown"),
         ("|key|value\n0|a|Re: \n", {"a": "Re: "}, "with a space"),
         ("Key ,Value\na,Re: \n", {"a": "Re: "}, "with a space"),
         ("key,value\na ,on\n", {"a ": "on"}, "with a space"),
