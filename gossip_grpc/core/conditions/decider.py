@@ -77,7 +77,17 @@ class Decider:
         self.order = order = DecidingOrder(store, membership)
         self.handover = Handover(store, membership, order, scheduler, outbox)
         self.fitness = Fitness(
-            store, order, lifecycle, sync, failure_detection, write_order, writes, self.handover, settings, store.now
+            store,
+            membership,
+            order,
+            lifecycle,
+            sync,
+            failure_detection,
+            write_order,
+            writes,
+            self.handover,
+            settings,
+            store.now,
         )
         self.rules = rules = VoterRules(store, membership, sync.quorum, sync, is_strict=self.is_strict)
         self._promises = Promises(store, membership, scheduler, writes)

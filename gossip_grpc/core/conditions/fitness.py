@@ -27,6 +27,7 @@ from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.failure_detection import FailureDetection
 from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.deciding import DecidingOrder
+from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
 from gossip_grpc.core.model.promise import Standing
@@ -59,6 +60,7 @@ class Fitness:
     def __init__(
         self,
         store: Store,
+        membership: Membership,
         order: DecidingOrder,
         lifecycle: Lifecycle,
         sync: SyncTracker,
@@ -74,6 +76,7 @@ class Fitness:
             store.promise = store.promise._replace(standing=Standing.UNSYNCED)
         self.started_empty = store.promise.standing is Standing.UNSYNCED
         self._store = store
+        self._membership = membership
         self._order = order
         self._lifecycle = lifecycle
         self._sync = sync
@@ -98,9 +101,19 @@ class Fitness:
         return standing is not promise.standing
 
     def _lacks_seeds(self) -> bool:
-        """After a restart, the ready node that a founder meets may be just another founder."""
+        """A ready node that names no voters may be just another founder, or a new worker."""
         joining = self._lifecycle.joining
-        return joining.lacks_most_seeds() and not (joining.has_joined_cluster and self._lifecycle.former_run is None)
+        has_joined = joining.has_joined_cluster and self._lifecycle.former_run is None
+        return joining.lacks_most_seeds() and not (has_joined and self._knows_voter_besides_founders())
+
+    def _knows_voter_besides_founders(self) -> bool:
+        """Whether the cluster has a voter at another site, or one without `strict_conditions`."""
+        members = {name: member_of(record) for name, record in self._store.members().items()}
+        return any(
+            self._membership.is_remote(name) or not has_strict_conditions(member)
+            for name, member in members.items()
+            if not is_non_voter(member)
+        )
 
     @property
     def may_vote(self) -> bool:

@@ -76,7 +76,7 @@ class PeerDirectory:
         """Recheck the seeds after a generation change: one that responded under this id may have been another node."""
         self._seeds.own_aliases.clear()
 
-    def set_seeds(self, addresses: Iterable[str], *, remembered: Iterable[str] = (), unresolved: bool = False) -> None:
+    def set_seeds(self, addresses: Iterable[str], *, remembered: Iterable[str] = (), unresolved: int = 0) -> None:
         """Replace the seed addresses (see `Seeds.replace_addresses`)."""
         if self._seeds.replace_addresses(addresses, remembered, unresolved=unresolved):
             self._peer_list = None
@@ -188,6 +188,10 @@ class PeerDirectory:
     def expects_peers(self) -> bool:
         """Whether a configured seed is, or may turn out to be, another node."""
         return self._seeds.expects_peers(self.own_address)
+
+    def lacks_most_seeds(self, responding: set[str]) -> bool:
+        """Whether most of the other configured seeds are neither reached nor among these addresses."""
+        return self._seeds.is_majority_missing(set(self.unreached_seeds()) - responding, self.own_address)
 
     def unreached_seeds(self, *, is_joining: bool = False) -> list[str]:
         """The seeds that are not the address of a reachable peer. A joining node has no bridges to rely on yet."""

@@ -18,9 +18,10 @@ class Seeds:
         self.addresses: tuple[str, ...] = ()
         self.own_aliases: set[str] = set()
         self.responders: dict[str, str] = {}
-        self._configured: tuple[str, ...] | None = None  # None while a name is unresolved
+        self._configured: tuple[str, ...] = ()
+        self._unresolved = 1  # until the driver has set the seeds
 
-    def replace_addresses(self, addresses: Iterable[str], remembered: Iterable[str], *, unresolved: bool) -> bool:
+    def replace_addresses(self, addresses: Iterable[str], remembered: Iterable[str], *, unresolved: int) -> bool:
         """Replace the seed addresses, and return whether they have changed.
 
         An address that pointed to this node is checked again, since it may have moved.
@@ -28,23 +29,23 @@ class Seeds:
         Args:
             addresses: the configured seeds, as their names resolve now.
             remembered: addresses of members known from the disk, which also serve as seeds.
-            unresolved: whether the name of a configured seed has no address yet.
+            unresolved: the number of configured seeds whose names have no address yet.
         """
         self.own_aliases.clear()
         configured = tuple(addresses)
-        self._configured = None if unresolved else configured
+        self._configured, self._unresolved = configured, unresolved
         before, self.addresses = self.addresses, tuple(dict.fromkeys([*configured, *remembered]))
         self.responders = {seed: name for seed, name in self.responders.items() if seed in self.addresses}
         return self.addresses != before
 
     def is_configured(self, address: str) -> bool:
         """Whether a seed may come from the configuration, rather than from the disk."""
-        return self._configured is None or address in self._configured
+        return not self.is_resolved or address in self._configured
 
     @property
     def is_resolved(self) -> bool:
         """Whether the name of every configured seed has an address."""
-        return self._configured is not None
+        return not self._unresolved
 
     def other_addresses(self, own_address: str) -> list[str]:
         """The seeds that do not point to this node."""
@@ -52,5 +53,12 @@ class Seeds:
 
     def expects_peers(self, own_address: str) -> bool:
         """Whether a configured seed is, or may turn out to be, another node."""
-        configured = self._configured
-        return configured is None or any(seed in configured for seed in self.other_addresses(own_address))
+        return not self.is_resolved or any(seed in self._configured for seed in self.other_addresses(own_address))
+
+    def is_majority_missing(self, missing: set[str], own_address: str) -> bool:
+        """Whether most of the other configured seeds are at these addresses, or have no address.
+
+        The name of a stopped container does not resolve. Remembered members do not count, because they may be new too.
+        """
+        others = set(self.other_addresses(own_address)).intersection(self._configured)
+        return len(others & missing) + self._unresolved > len(others - missing)

@@ -117,8 +117,7 @@ class JoinTracker:
 
     def lacks_most_seeds(self) -> bool:
         """Whether this node has met at most half of its seeds, itself included."""
-        missing = set(self._membership.directory.unreached_seeds()) - self._responding_seeds
-        return 2 * len(missing) > len(self._membership.directory.seeds())
+        return self._membership.directory.lacks_most_seeds(self._responding_seeds)
 
     def is_sync_sufficient(self, *, joins: bool) -> bool:
         """Whether a completed sync with one peer makes this node ready.

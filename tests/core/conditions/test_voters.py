@@ -347,3 +347,38 @@ def test_a_node_that_moves_to_another_site_takes_no_voters_there_or_back():
     world.run_until(35.0)
     assert (list_voters(world), list_voters(world, "n3")) == (["n1", "n2", "n5"], ["n3", "n4"])
     assert LOST_MAJORITY_EVENT not in list_warnings(world)
+
+
+@pytest.mark.parametrize(
+    ("resolved", "remembered", "outcome"),
+    [
+        pytest.param(["n1"], [], Reason.NO_MAJORITY, id="the names of two seeds do not resolve"),
+        pytest.param(["n1", "n2", "n3"], ["n4", "n5"], Reason.NO_MAJORITY, id="the disk names two new workers"),
+        pytest.param(["n1", "n4"], [], ACKNOWLEDGED, id="two of three seeds respond"),
+    ],
+)
+def test_an_empty_node_appoints_voters_only_with_most_of_its_three_configured_seeds(resolved, remembered, outcome):
+    outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
+    workers = "at 5s join n4 via n1 non-voter; at 5s join n5 via n1 non-voter"
+    world = play(f"{STRICT} bootstrap=1s; {outage}; {workers}; at 10s create n1 name", 8.0)
+    seeds, members = ([world.hosts[name].address for name in names] for names in (resolved, remembered))
+    world.hosts["n1"].engine.set_seeds(seeds, world.now, remembered=members, unresolved=3 - len(seeds))
+    world.run_until(16.0)
+    assert world.conditions.outcomes == [outcome]
+
+
+@pytest.mark.parametrize("setting", ["", "lenient"])
+def test_a_voter_that_restarts_empty_does_not_take_a_new_worker_for_its_cluster(setting):
+    outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
+    again = f"at 6s join n4 via n1 non-voter {setting}; at 10s crash n1; at 10s restart n1"
+    world = play(f"{STRICT} bootstrap=3s; {outage}; {again}; at 20s create n1 name", 26.0)
+    assert world.hosts["n1"].engine.lifecycle.joining.has_joined_cluster
+    assert world.conditions.outcomes == [Reason.NO_MAJORITY]
+
+
+def test_a_new_branch_needs_only_one_of_its_seeds_at_the_office():
+    sites = "site office n1 n2 n3; site shop n4 non-voter via n1 n2 n3; path shop > office latency=20ms"
+    outage = "at 1s crash n2; at 1s crash n3; at 2s join n4 non-voter"
+    world = play(f"{STRICT} profile=wan; {sites}; {outage}; at 30s create n4 name", 36.0)
+    assert world.hosts["n4"].engine.lifecycle.joining.lacks_most_seeds()
+    assert world.conditions.outcomes == [ACKNOWLEDGED]
