@@ -167,6 +167,21 @@ async def test_a_deciding_member_with_a_failing_disk_passes_the_role_on(tmp_path
     assert applied.dots["login"].origin.node_id == "worker"
 
 
+async def test_a_full_disk_loses_no_write_that_was_acknowledged_from_memory(tmp_path):
+    async with Node(config("full", data_dir=str(tmp_path))) as full, Node(config("worker", full)) as worker:
+        await agree(full, worker)
+        await full.kv.put("key", "saved")  # so that no commit is pending, which could fail too early
+        with failing_disks():
+            await full.kv.create("login", "ann", durability="memory")
+            await until(lambda: full.storage.error)
+            worker.running.engine.conditions.handover.list_missing_writes = list  # as after the handover's timeout
+            with pytest.raises(GossipError, match="disk"):
+                await worker.kv.create("login", "bob")
+            assert any("stays the deciding member" in problem for problem in (await full.status()).problems)
+        await agree(full, worker)
+        assert (await worker.kv.get("login")).value == "ann"
+
+
 async def test_a_write_that_a_member_without_a_disk_decides_is_on_the_disk_of_the_called_node(tmp_path):
     async with Node(config("worker")) as worker, Node(config("server", worker, data_dir=str(tmp_path))) as server:
         await agree(worker, server)

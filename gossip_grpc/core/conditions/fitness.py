@@ -5,7 +5,7 @@
 | is joining or leaving | (its leave record does) | rejects calls |
 | has never synced, in this run or an earlier one | once it meets its cluster | rejects calls |
 | started empty and alone, just now | once it meets its cluster | waits for the members whose seed it may be |
-| has a failing disk | at the next call | rejects calls |
+| has a failing disk | at the next call, unless the disk lacks an acknowledged write | rejects calls |
 | gets no votes from a quorum | at the next call | waits |
 | has a wrong clock | at the next call | rejects calls that depend on an expiry time |
 | is a non-voter, and its site has a live voter | at once | decides |
@@ -18,6 +18,7 @@ A member passes the role on by writing its member record again, which makes it t
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from math import inf
 
 from gossip_grpc.core.conditions.changes import Change, list_hidden_records
@@ -31,6 +32,7 @@ from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
 from gossip_grpc.core.model.promise import Standing
+from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.node.lifecycle import Lifecycle
 from gossip_grpc.core.node.write_order import WriteOrder
 from gossip_grpc.core.replica.compatibility import has_strict_conditions, is_non_voter
@@ -55,6 +57,7 @@ class Fitness:
         deadline: when `review_role` must be called again, even if no member has changed.
         started_empty: whether the node started without any data of a cluster.
         stalled_at: when this process last ended a stall.
+        has_saved: see `Engine.set_disk_check`.
     """
 
     def __init__(
@@ -72,6 +75,8 @@ class Fitness:
         now: float,
     ) -> None:
         self.deadline = inf
+        self.has_saved: Callable[[Record], bool] = lambda _: True
+        self._last_write: Record | None = None
         if not store.live_count and store.members().keys() <= {store.origin.node_id}:
             store.promise = store.promise._replace(standing=Standing.UNSYNCED)
         self.started_empty = store.promise.standing is Standing.UNSYNCED
@@ -151,10 +156,20 @@ class Fitness:
         """Whether this node's wall clock differs from those of most peers."""
         return abs(self._writes.clock_skew) > MAX_CLOCK_SKEW
 
+    def record_memory_write(self, records: list[Record]) -> None:
+        """Remember a conditional write that is acknowledged without a commit."""
+        self._last_write = records[-1] if records else self._last_write
+
+    @property
+    def has_unsaved_write(self) -> bool:
+        """Whether such a write is not on the disk yet. No peer can get it, so a successor would overwrite it."""
+        last = self._last_write
+        return last is not None and last.origin == self._store.origin and not self.has_saved(last)
+
     def resign_if_faulty(self, now: float, *, is_faulty: bool) -> None:
         """Pass the role on after a fault that the caller knows of, or another. Call this for each call to decide."""
-        is_faulty = is_faulty or not self._writes.is_writable() or self.has_wrong_clock
-        if is_faulty and self._order.list_successors():
+        is_faulty = (is_faulty or not self._writes.is_writable()) and not self.has_unsaved_write
+        if (is_faulty or self.has_wrong_clock) and self._order.list_successors():
             self._resign(now)
 
     def _resign(self, now: float) -> bool:

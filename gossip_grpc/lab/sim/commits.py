@@ -195,19 +195,20 @@ class SimulatedCommits:
         """Send a message once it reveals no uncommitted local write; mirrors `Driver._send_on_link`."""
         message, peer = effect.message, effect.link.origin
         is_about_link = isinstance(message, Heartbeat | Checkpoint | RelayedProbe | None)
-        if is_about_link or (isinstance(message, Records) and all(map(self._may_reveal, message.records))):
+        if is_about_link or (isinstance(message, Records) and all(map(self.may_reveal, message.records))):
             write(effect)
             return
 
         def send(is_committed: bool) -> None:
             if is_committed:
                 write(effect)
-            elif isinstance(message, Records) and peer and (saved := list(filter(self._may_reveal, message.records))):
+            elif isinstance(message, Records) and peer and (saved := list(filter(self.may_reveal, message.records))):
                 self._run_after(0.0, self._host.protocol.links.send, peer.node_id, Records(saved))
 
         self.when_revealable(send)
 
-    def _may_reveal(self, record: Record) -> bool:
+    def may_reveal(self, record: Record) -> bool:
+        """Whether a record is from another node, or is committed."""
         origin, sequence = self._saved_end
         return record.origin != self._host.store.origin or (record.origin == origin and record.sequence <= sequence)
 

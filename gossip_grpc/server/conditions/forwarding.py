@@ -69,7 +69,9 @@ class ConditionalWrites:
         self._node = node
         self._sleepers: dict[object, asyncio.Future[None]] = {}
         node.driver.on_decision_progress = lambda progress: self._wake(progress.subject)
-        node.engine.set_disk_check(lambda: bool(node.disk.problem))
+        node.engine.set_disk_check(
+            lambda: bool(node.disk.problem), lambda own: node.storage is None or node.storage.has_saved(own)
+        )
 
     async def apply(self, request: Request, context: Any) -> Response:
         """Serve a client's call.

@@ -12,9 +12,14 @@ from gossip_grpc.core.messages import Stage
 
 def list_condition_problems(engine: Engine, now: float) -> Iterator[str]:
     """Yield a sentence for each current problem."""
-    rules = engine.conditions.rules
+    conditions, rules = engine.conditions, engine.conditions.rules
     if engine.stage is Stage.READY and (cause := _explain_rejection(engine, now)):
         yield f"This node rejects conditional writes, because {cause}."
+    if conditions.is_disk_failing() and conditions.fitness.has_unsaved_write and conditions.order.list_successors():
+        yield (
+            "This node stays the deciding member, because its disk lacks a conditional write that was acknowledged "
+            "from memory. Repair the disk. If you stop the node instead, another member takes over without that write."
+        )
     if lenient := rules.list_lenient_members():
         yield (
             "Conditional writes may be lost in a partition, because only some members of this site have "

@@ -66,6 +66,18 @@ def test_a_member_with_a_failing_disk_passes_the_role_on_and_its_successor_warns
     assert world.hosts["n2"].engine.conditions.handover.last_timeout[1] == "n1"
 
 
+@pytest.mark.parametrize("caller", ["n1", "n2"])
+def test_a_member_keeps_the_role_while_its_disk_lacks_a_write_that_it_has_acknowledged_from_memory(caller):
+    calls = f"at 2s update {caller} memory; at 3s update n2 memory; at 15s update n3 memory; at 25s update n2 memory"
+    world = play(f"cluster 3; {DISKS}; at 1s disk n1 failing; {calls}; at 22s disk n1 2ms", 2.5)
+    assert finish(world, 35.0) == [ACKNOWLEDGED, Reason.MEMBER_UNREACHABLE, Reason.MEMBER_UNREACHABLE, ACKNOWLEDGED]
+
+
+def test_a_write_to_memory_that_has_reached_the_disk_delays_no_resignation():
+    calls = "at 1s update n1 memory; at 3s update n1 list; at 4s update n2 list"
+    assert deciding_members(play(f"cluster 3; {DISKS}; at 2s disk n1 failing; {calls}", 6.0)) == {"n2"}
+
+
 def test_a_member_that_wakes_from_a_stall_forwards_its_waiting_call():
     calls = "at 1s update n2 list; at 3s update n1 list; at 12s update n2 list"
     world = play(f"cluster 3; at 2s pause n1; {calls}; at 14s resume n1", 15.0)

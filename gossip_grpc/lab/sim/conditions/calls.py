@@ -46,6 +46,7 @@ class Request(NamedTuple):
     change: Change
     client: str
     on_records: Callable[[SimulatedHost, list[Record]], None]
+    wants_disk: bool
 
 
 class Process:
@@ -56,7 +57,9 @@ class Process:
         self.host = host
         self.engine = engine
         self._sleepers: dict[object, Callable[[], None]] = {}
-        engine.set_disk_check(lambda: host.is_disk_failing)
+        engine.set_disk_check(
+            lambda: host.is_disk_failing, lambda own: host.commits is None or host.commits.may_reveal(own)
+        )
 
     @property
     def now(self) -> float:
@@ -110,7 +113,13 @@ class SimulatedCall:
         self._find_process = find_process
         on_records = partial(request.on_records, process.host)
         self._call = ConditionalCall(
-            process.engine, lambda: process.now, request.change, process.now + seconds, on_records, request.client
+            process.engine,
+            lambda: process.now,
+            request.change,
+            process.now + seconds,
+            on_records,
+            request.client,
+            request.wants_disk,
         )
 
     def serve_client(self, respond: Callable[[Outcome], None]) -> None:

@@ -38,7 +38,7 @@ CALL_TIMEOUT, REQUIRED_TIMEOUT = 5.0, 3.0
 MAX_ATTEMPTS = 6
 """The conflicts after which an update gives up."""
 
-EXPIRING_PREFIX, BRIEF_PREFIX = "expiring", "brief"
+EXPIRING_PREFIX, BRIEF_PREFIX, MEMORY_PREFIX = "expiring", "brief", "memory"
 
 TTL_MILLISECONDS = {EXPIRING_PREFIX: 1_800_000, BRIEF_PREFIX: 4_000}
 """The TTL of the keys with a prefix. The first outlasts any schedule unless a clock is wrong."""
@@ -151,9 +151,8 @@ class ConditionsWorkload:
             else:
                 self._finish(operation, outcome)
 
-        SimulatedCall(
-            process, Request(call.change, operation.token, on_records), CALL_TIMEOUT, self.find_process
-        ).serve_client(on_outcome)
+        request = Request(call.change, operation.token, on_records, not operation.keys[0].startswith(MEMORY_PREFIX))
+        SimulatedCall(process, request, CALL_TIMEOUT, self.find_process).serve_client(on_outcome)
 
     def _record_shown_batches(self, host: SimulatedHost) -> None:
         """Add a batch to the world's history once it is in any store."""
