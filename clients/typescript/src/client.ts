@@ -26,7 +26,6 @@ import { makeAbortable } from "./iterators.js";
 import type { Many, Method } from "./link.js";
 import { Mirror, watchKeys } from "./mirror.js";
 import { OwnWrites } from "./own-writes.js";
-import { Receipt } from "./receipt.js";
 import { type DrainableRegistration, type InstanceOptions, register } from "./registration.js";
 import type { KeyChange } from "./replica.js";
 import { type ClientOptions, Settings } from "./settings.js";
@@ -298,8 +297,9 @@ export class Client {
   }
 }
 
+/** Avoids `instanceof`, because Next.js bundles a copy of this package for pages and for routes, which share a client. */
 function checkReceipt({ receipt }: CallOptions): void {
-  if (receipt !== undefined && !(receipt instanceof Receipt))
+  if (receipt !== undefined && !(typeof receipt?.add === "function" && "session" in receipt))
     throw new TypeError("the receipt must come from `new Receipt()`");
 }
 

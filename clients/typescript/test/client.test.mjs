@@ -13,6 +13,7 @@ import { ClusterService } from "gossip-grpc/v1/cluster";
 import { DiscoveryService } from "gossip-grpc/v1/discovery";
 import { KeyValueEventKind, KeyValueService, KeyValueServiceWatchResponseSchema } from "gossip-grpc/v1/kv";
 import { SetService } from "gossip-grpc/v1/set";
+import { Receipt as BundledReceipt } from "../dist/esm/receipt.js";
 import { Replica } from "../dist/replica.js";
 import { Settings } from "../dist/settings.js";
 
@@ -287,6 +288,13 @@ test("a queued update keeps its timeout, and a failed one passes its turn on", a
   const third = client.update("queue", () => "third");
   await assert.rejects(first, /mine/);
   assert.equal(await third, "third");
+});
+
+test("a receipt may come from another copy of the package", async () => {
+  const receipt = new BundledReceipt();
+  await client.put("bundled", "yes", { receipt });
+  assert.ok(receipt.session);
+  assert.equal(await client.get("bundled", { receipt }), "yes");
 });
 
 test("every write fills a receipt", async () => {
