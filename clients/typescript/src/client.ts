@@ -264,8 +264,8 @@ export class Client {
     checkReceipt(options);
     const lacksSession = method.input.field.session && !(request as { session?: unknown }).session;
     const isWait = lacksSession && method.input.typeName === ClusterServiceWaitForCopiesRequestSchema.typeName;
-    const isRead = lacksSession && getOption(method, rule).retry === Retry.READ_ONLY;
-    const given = isWait || isRead ? options.receipt?.session : undefined;
+    // A write needs the receipt too: a delete does nothing at a node that still lacks the key.
+    const given = lacksSession ? options.receipt?.session : undefined;
     const own = isWait && !given ? this.#ownWrites.session : undefined;
     const session = given ?? own;
     // Without a session, a wait concerns the writes of one node, which no other node can vouch for.

@@ -8,7 +8,7 @@ const BLOCK_SIZE = 8192n;
 const MAX_DOTS = 500;
 
 /**
- * Collects the writes that get it as their option `receipt`. With the same option, a read sees those writes at any node, and
+ * Collects the writes that get it as their option `receipt`. With the same option, a call sees those writes at any node, and
  * `waitForCopies` waits for them. A lost write stays in its receipt, so make that write again with a new one.
  */
 export class Receipt {

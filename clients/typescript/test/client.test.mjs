@@ -297,6 +297,12 @@ test("a receipt may come from another copy of the package", async () => {
   assert.equal(await client.get("bundled", { receipt }), "yes");
 });
 
+test("a delete fails at a node that lacks the writes of its receipt", async () => {
+  const dots = [{ origin: { nodeId: "elsewhere", generation: 1n }, sequence: 1n }];
+  const receipt = new Receipt().add({ clock: 0n, dots, complete: [] });
+  await assert.rejects(client.delete("draft", { receipt }), { reason: /^SESSION_/ });
+});
+
 test("every write fills a receipt", async () => {
   const entries = [{ key: "receipt", value: { kind: { case: "text", value: "" } } }];
   for (const write of [

@@ -80,7 +80,7 @@ final class Calls {
     Q request = given;
     boolean canRepeat = rule == Retry.RETRY_READ_ONLY || rule == Retry.RETRY_IDEMPOTENT || rule == Retry.RETRY_WITH_REQUEST_ID;
     boolean isOwnWait = given instanceof ClusterServiceWaitForCopiesRequest wait && !wait.hasSession();
-    boolean coversClient = isOwnWait && writes.toReadSession().isEmpty();
+    boolean coversClient = isOwnWait && writes.toReceiptSession().isEmpty();
     long writesBefore = coversClient ? latestWrites.countWrites() : 0;
     if (rule == Retry.RETRY_WITH_REQUEST_ID) {
       request = (Q) withRequestId((Message) given, options.getDeadline());
@@ -88,8 +88,9 @@ final class Calls {
       var session = writes.toWaitSession();
       canRepeat = session.isPresent(); // without a session, another node would vouch for other writes
       request = (Q) withSession((Message) given, session);
-    } else if (rule == Retry.RETRY_READ_ONLY) {
-      request = (Q) withSession((Message) given, writes.toReadSession());
+    }
+    if (request instanceof Message message) { // also a write: a delete does nothing at a node that still lacks the key
+      request = (Q) withSession(message, writes.toReceiptSession());
     }
     return new RetriedCall<>(connection, method, request, options, context, canRepeat, interceptors).start().whenComplete((response, error) -> {
       if (error == null && coversClient) {

@@ -100,7 +100,7 @@ public final class GossipClient implements AutoCloseable {
   }
 
   /**
-   * Returns a view of this client that adds its writes to a receipt. Its reads see the receipt's writes at any node, and its
+   * Returns a view of this client that adds its writes to a receipt. Its calls see the receipt's writes at any node, and its
    * {@link #waitForCopies} waits for those writes. The same holds for stubs on its channel. Closing either closes both.
    */
   public GossipClient withReceipt(Receipt receipt) {

@@ -52,12 +52,12 @@ record OwnWrites(WriteLog ofClient, LatestWrites latest, Thread thread, Receipt 
     }
   }
 
-  Optional<Session> toReadSession() {
+  Optional<Session> toReceiptSession() {
     return Optional.ofNullable(receipt).flatMap(Receipt::session);
   }
 
   Optional<Session> toWaitSession() {
-    return toReadSession().or(() -> {
+    return toReceiptSession().or(() -> {
       var both = new WriteLog();
       ofClient.toSession().ifPresent(both::merge);
       latest.findInDoubt(thread).ifPresent(both::merge);

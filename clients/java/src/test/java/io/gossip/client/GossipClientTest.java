@@ -129,6 +129,15 @@ class GossipClientTest {
   }
 
   @Test
+  void aWriteFollowsThoseOfItsReceipt() throws Exception {
+    var receipt = new Receipt().add(Session.newBuilder().addDots(Dot.newBuilder().setOrigin(ORIGIN).setSequence(7)).build());
+    var unusedDelete = begin(client -> client.withReceipt(receipt).delete("draft"));
+    assertEquals(receipt.session().orElseThrow(), ((KeyValueServiceDeleteRequest) calls.take().request()).getSession());
+    var unusedAdd = begin(client -> client.withReceipt(receipt).add("drafts", -1, "once"));
+    assertEquals(receipt.session().orElseThrow(), ((CounterServiceAddRequest) calls.take().request()).getSession());
+  }
+
+  @Test
   void anUpdateDoesNotTimeOutBehindASlowOne() throws Exception {
     var slow = begin(client -> client.update("stock", unused -> "slow"));
     calls.take();
