@@ -246,6 +246,10 @@ def render(values: dict[str, Any]) -> list[Any]:
         ({"persistence": {"enabled": False}}, "if-resolved"),
         ({"kind": "DaemonSet", "replicas": 1}, "if-resolved"),
         ({"replicas": 1}, "on"),
+        ({"settings": {"strict_conditions": True}}, "off"),
+        ({"settings": {"strict_conditions": "on"}}, "off"),
+        ({"settings": {"strict_conditions": "off"}}, "if-resolved"),
+        ({"settings": {"strict_conditions": True}, "replicas": 1}, "on"),
         ({"settings": {"bootstrap_alone": False}}, "off"),
     ],
 )

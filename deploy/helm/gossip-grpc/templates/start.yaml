@@ -9,6 +9,9 @@ data:
   GOSSIP_CLIENT_ACCEPTORS: "16"
   {{- if and (eq .Values.kind "StatefulSet") (eq (int .Values.replicas) 1) }}
   GOSSIP_BOOTSTRAP_ALONE: "on"
+  {{- else if and (eq .Values.kind "StatefulSet") (has (lower (toString (.Values.settings).strict_conditions)) (list "on" "true" "yes" "1")) }}
+  # DNS omits pods that have no address. Meanwhile, a pod that has lost its volume must not become a majority of one.
+  GOSSIP_BOOTSTRAP_ALONE: "off"
   {{- else }}
   # Empty pods wait for DNS, instead of each serving as a cluster of one.
   GOSSIP_BOOTSTRAP_ALONE: if-resolved
