@@ -145,7 +145,8 @@ export class Connection {
     const previous = this.#link;
     const isRenewal = previous?.health === Health.Healthy && previous.report?.nodeId === next.report?.nodeId;
     if (previous ? !isRenewal : this.#hasWarned) {
-      const cause = previous?.problem ? ` after ${previous.problem.message}` : "";
+      const age = previous?.report?.shouldReconnect ? ", because the connection is reaching its maximum age" : "";
+      const cause = previous?.problem ? ` after ${previous.problem.message}` : age;
       this.settings.warn(`connected to the node ${next.report?.nodeId} at ${next.address}${cause}`);
     }
     this.#link = next;
