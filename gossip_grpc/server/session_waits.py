@@ -11,6 +11,7 @@ import asyncio
 from functools import partial
 from typing import Any
 
+from gossip_grpc.common.arguments import MAX_WAIT_SECONDS
 from gossip_grpc.core.copies.waits import list_lost_prefixes
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import FairQuota
@@ -239,7 +240,9 @@ def _wake_waiter(waiter: _SessionWaiter) -> None:
 def _wait_timeout(context: Any) -> float:
     """Return the seconds for which a call may wait: slightly less than its deadline allows."""
     left: float | None = None if context is None else context.time_remaining()
-    return DEFAULT_WAIT_TIMEOUT if left is None else left - min(left * DEADLINE_MARGIN_SHARE, MAX_DEADLINE_MARGIN)
+    if left is None:
+        return DEFAULT_WAIT_TIMEOUT
+    return min(left - min(left * DEADLINE_MARGIN_SHARE, MAX_DEADLINE_MARGIN), MAX_WAIT_SECONDS)
 
 
 def _format_writes(names: list[str]) -> str:

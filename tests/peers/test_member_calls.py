@@ -128,3 +128,13 @@ async def test_a_head_office_reads_the_history_of_a_branch_behind_nat(network):
                 await asyncio.sleep(0.1)
         assert [version.value for version in history] == ["ann"]
         assert [source.node_id for source in history.sources] == ["a1", "b1"]
+
+
+async def test_a_call_with_the_longest_deadline_is_forwarded(monkeypatch):
+    context = Mock(time_remaining=lambda: 99_999_999 * 3600.0)  # valid in gRPC, but grpcio's client cannot send it
+    async with cluster(2) as (deciding, caller):
+        await agree(deciding, caller)
+        find_timeout = caller.running.sessions.find_timeout
+        monkeypatch.setattr(caller.running.sessions, "find_timeout", lambda _: find_timeout(context))
+        applied = await caller.kv.create("k", "v", timeout=CALL_TIMEOUT)
+        assert applied.dots["k"].origin.node_id == "n0"
