@@ -304,7 +304,7 @@ function checkReceipt({ receipt }: CallOptions): void {
 }
 
 function describePut(key: string, value: Value, { ttl }: WriteOptions) {
-  return { key, value: encodeValue(value), ttl: ttl === undefined ? undefined : durationFromMs(ttl) };
+  return { key, value: encodeValue(value), ttl: ttl === undefined ? undefined : durationFromMs(Math.ceil(ttl)) };
 }
 
 function expectEntry(key: string, entry: Entry | undefined) {

@@ -83,7 +83,7 @@ test("invalid options and values are rejected at once", async () => {
 });
 
 test("bytes stay bytes, and an update keeps the expiry", async () => {
-  await client.put("bytes", Uint8Array.of(1), { ttl: 1_000 });
+  await client.put("bytes", Uint8Array.of(1), { ttl: 1_000 + 1 / 3 });
   await client.update("bytes", async (value) => Uint8Array.of(...value, 2));
   assert.deepEqual([...(await client.get("bytes"))], [1, 2]);
   await until(async () => (await client.get("bytes")) === undefined);
