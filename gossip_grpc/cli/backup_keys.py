@@ -21,7 +21,7 @@ from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.storage import copies
-from gossip_grpc.storage.backup_files import check_backup, check_log
+from gossip_grpc.storage.backup_files import check_backup, check_log, describe_held_writes
 
 
 class BackupReader:
@@ -93,6 +93,8 @@ def open_backup(file: IO[bytes], prefix: str, *, allow_missing_log: bool) -> Ite
 
     def check_complete(path: Path, label: str) -> None:
         if doubt := check_log(path, label, check_backup(path, "FILE"), allow_missing=allow_missing_log):
+            warn(doubt)
+        if doubt := describe_held_writes(path, label, prefix):
             warn(doubt)
 
     path = Path(str(getattr(file, "name", "")))

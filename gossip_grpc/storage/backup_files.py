@@ -17,6 +17,7 @@ from gossip_grpc.errors import ConfigError
 from gossip_grpc.platforms.files import sqlite_uri
 from gossip_grpc.storage import files, schema
 from gossip_grpc.storage.checkpoints import has_log_marker
+from gossip_grpc.storage.promises import read_promise
 from gossip_grpc.storage.schema import Head
 
 _GZIP_MAGIC = b"\x1f\x8b"
@@ -111,6 +112,25 @@ def _is_newer_than_log(database: Path) -> bool:
             return merged.running_milliseconds > schema.read_head(whole).running_milliseconds
     except (sqlite3.Error, ValueError):  # during a checkpoint, the database is readable only with its log
         return False
+
+
+def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
+    """Return a warning if a voter held strict writes under a prefix without having stored them; otherwise empty.
+
+    One database cannot tell whether a quorum chose them. If none did, restoring them could contradict a later write.
+    """
+    try:
+        with contextlib.closing(files.connect_to_read(database)) as connection:
+            connection.execute("BEGIN")  # the node may be running
+            records = read_promise(connection, schema.read_head(connection)).held.records
+    except (sqlite3.Error, ValueError) as error:  # the data is still worth restoring
+        return f"{label} may lack the last strict writes: {error}"
+    if not (keys := sorted(record.slot for record in records if record.slot.startswith(prefix))):
+        return ""
+    return (
+        f"{label} has a vote, but no outcome, for strict writes to {', '.join(map(repr, keys))}. These writes are left "
+        "out, although they may have been acknowledged. Prefer the database of the deciding member, or check these keys"
+    )
 
 
 def mark_in_use(connection: sqlite3.Connection) -> None:

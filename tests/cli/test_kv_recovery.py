@@ -9,8 +9,11 @@ import io
 import json
 import re
 import shutil
+import sqlite3
 import subprocess
 from base64 import b64encode
+from contextlib import closing
+from pathlib import Path
 from unittest.mock import ANY
 
 import pytest
@@ -20,8 +23,11 @@ from gossip_grpc import AsyncClient, InvalidArgumentError, Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.client.methods import async_unary_method
 from gossip_grpc.client.operations.kv import delete_entries
+from gossip_grpc.core.model.promise import Group, Promise
+from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.server.servicers import data
+from gossip_grpc.storage import promises, schema
 from tests.cli.test_bulk import command, load
 from tests.support.nodes import config
 
@@ -238,3 +244,31 @@ async def test_only_a_foreign_file_is_called_foreign(node, text, complaint):
 @pytest.mark.parametrize("values", [["true", "8080", "test"], [encode("token"), "not base64"], [""]])
 async def test_ordinary_values_are_not_taken_for_base64(node, values):
     assert (await load(node, *(json.dumps({"key": "a", "value": value}) for value in values))).stderr == ""
+
+
+async def test_the_strict_writes_that_a_voter_only_held_are_named_but_not_restored(node, tmp_path):
+    def restore(file, directory, given=None):
+        done = CliRunner().invoke(root, ["restore", file, "--data-dir", str(tmp_path / directory)], input=given)
+        assert done.exit_code == 0, done.output
+        return done.stderr
+
+    await node.kv.put_many(stored := {"x/put": "old", "y/deleted": "old", "z": "old"})
+    path = await back_up(node, tmp_path)
+    assert restore(path, "plain") == ""
+    held = tuple(
+        Record(Kind.REGISTER, key, Origin("decider", 5), sequence, 7, value)
+        for sequence, key, value in ((1, "x/put", "new"), (2, "y/deleted", None))
+    )
+    with closing(sqlite3.connect(path)) as database, database:
+        schema.write_head(database, promises.add_promise(schema.read_head(database), Promise(held=Group(7, held))))
+        promises.write_held_records(database, held)
+    assert "writes to 'x/put', 'y/deleted'." in restore(path, "named")
+    assert "writes to 'x/put', 'y/deleted'." in restore("-", "piped", await asyncio.to_thread(Path(path).read_bytes))
+    for options in [], ["--dry-run"]:
+        assert "writes to 'x/put'." in (await command(node, "load", path, "--prefix", "x/", *options)).stderr
+    assert (await command(node, "load", path, "--prefix", "z")).stderr == ""
+    assert await read_all(node) == stored
+
+    with closing(sqlite3.connect(path)) as database, database:
+        database.execute("UPDATE meta SET value = '[' WHERE name = 'held_records'")
+    assert "damaged" in restore(path, "rescued")
