@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import binascii
+import codecs
 import json
 import os
 import re
 import shlex
+import sys
 import time
 from array import array
 from base64 import b64decode
@@ -277,6 +279,8 @@ def dump(settings: SharedOptions, prefix: str) -> None:
     Examples:
       gossip-grpc kv dump > entries.jsonl
     """
+    # `kv load` would reject or misread a legacy encoding. In place of ASCII, click writes UTF-8.
+    is_unicode = codecs.lookup(sys.stdout.encoding or "utf-8").name.startswith(("utf-", "ascii"))
     with settings.client() as client:
         for entry in several.warn_if_pattern(prefix, client.kv.list(prefix, 10_000)):
             line = {"key": entry.key, "value": show.value_as_json(entry.value)}
@@ -284,7 +288,7 @@ def dump(settings: SharedOptions, prefix: str) -> None:
                 line["expires_at"] = entry.expires_at
             if entry.node_bound:
                 line["node_bound"] = True
-            click.echo(_json_line(line))
+            click.echo(_json_line(line) if is_unicode else json.dumps(line))
 
 
 def _json_line(document: object) -> str:

@@ -272,3 +272,14 @@ async def test_the_strict_writes_that_a_voter_only_held_are_named_but_not_restor
     with closing(sqlite3.connect(path)) as database, database:
         database.execute("UPDATE meta SET value = '[' WHERE name = 'held_records'")
     assert "damaged" in restore(path, "rescued")
+
+
+@pytest.mark.parametrize("encoding", ["utf-8", "ascii", "cp1252", "shift_jis", "utf-16"])
+async def test_a_dump_loads_unchanged_whatever_the_encoding_of_stdout(node, tmp_path, encoding):
+    await node.kv.put_many(stored := {"Köln": "5 €", "like UTF-8": "Ã©", "wide": "日本 😀"})
+    dump = ["kv", "dump", "--address", node.client_address]
+    dumped = (await asyncio.to_thread(CliRunner(charset=encoding).invoke, root, dump)).stdout_bytes
+    assert encoding != "utf-8" or "Köln".encode() in dumped
+    (file := tmp_path / "dump.jsonl").write_bytes(dumped)
+    assert (await command(node, "load", str(file))).stdout == "3 entries written\n"
+    assert await read_all(node) == stored
