@@ -198,6 +198,11 @@ def release_grpc() -> None:
         _forks.is_grpc_running, _forks.released_at = False, time.monotonic()
 
 
+def needs_backup_poller() -> bool:
+    """Whether only gRPC's backup poller reconnects a blocking channel that has failed to connect."""
+    return tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 80)
+
+
 def is_fork_support_on() -> bool:
     """Whether the application has asked gRPC to stop its own threads at each fork."""
     return os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("1", "t", "true", "y", "yes")
@@ -235,7 +240,7 @@ def use_system_resolver() -> None:
 def _init_grpc(variable: str, default: str) -> None:
     """Initialize gRPC with a default for an environment variable, which it reads once.
 
-    Subprocesses do not inherit it.
+    Subprocesses do not inherit it. It has no effect on grpcio 1.74 to 1.85, which read their variables on import.
 
     After its last channel is closed, gRPC shuts down in a background thread. A child forked during that shutdown
     inherits the thread's lock and deadlocks. So one channel, which never connects, stays open (see `release_grpc`).
@@ -245,7 +250,7 @@ def _init_grpc(variable: str, default: str) -> None:
     defaults = {variable: default}
     if _CANNOT_RECONNECT.fullmatch(grpc.__version__):
         defaults["GRPC_EXPERIMENTS"] = "-event_engine_client"  # restores gRPC's backup poller
-    if tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 86):
+    if needs_backup_poller():
         # That poller drives a blocking channel's reconnection. At its default of 5 s, each TLS handshake times out.
         defaults["GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"] = "100"
     ours = {name: value for name, value in defaults.items() if name not in os.environ}

@@ -1,0 +1,35 @@
+"""The blocking client reconnects even with a grpcio whose failed channels never recover."""
+
+import asyncio
+from contextlib import suppress
+
+import grpc
+import pytest
+
+from gossip_grpc import Client, Node, UnavailableError
+from gossip_grpc.runtime.fork_safety import use_grpc
+from gossip_grpc.security import tls
+from tests.client.facade import Facade
+from tests.support.nodes import config
+from tests.support.ports import closed_port, free_ports
+from tests.support.processes import DEADLINE
+
+
+@pytest.mark.parametrize("other_addresses", [0, 1])
+async def test_a_channel_that_never_reconnects_is_replaced(monkeypatch, other_addresses):
+    use_grpc()  # with the settings for the installed version
+    monkeypatch.setattr(grpc, "__version__", "1.78.2")
+    addresses = free_ports(1 + other_addresses)
+    connect, dead_ends = tls.connect, {addresses[0]: closed_port()}
+    monkeypatch.setattr(tls, "connect", lambda address, *rest: connect(dead_ends.pop(address, address), *rest))
+    async with (
+        Node(config("back", client_listen=addresses[0])),
+        Facade(Client(addresses, timeout=DEADLINE), is_blocking=True) as client,
+        asyncio.timeout(DEADLINE),
+    ):
+        while True:  # a client with one address does not retry before its first success
+            with suppress(UnavailableError):
+                await client.kv.put("key", "value")
+                break
+            await asyncio.sleep(0.5)
+        assert not dead_ends
