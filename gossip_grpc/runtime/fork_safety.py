@@ -11,7 +11,6 @@ import gc
 import logging
 import math
 import os
-import re
 import sys
 import threading
 import time
@@ -32,9 +31,6 @@ _GRPC_THREADS = ("grpc_", "event_engine", "lifeguard")
 """Name prefixes of gRPC's native threads."""
 
 _POLL_STRATEGY = "GRPC_POLL_STRATEGY"
-
-_CANNOT_RECONNECT = re.compile(r"1\.((68|69|70)\.\d+|71\.[01]|72\.[01]|73\.0)")
-"""Versions of grpcio in which nothing polls a blocking channel that has failed to connect (grpc/grpc#38290)."""
 
 _MAX_THREAD_LISTINGS = 10
 """Bounds the search for gRPC's threads in an application that starts and ends threads all the time."""
@@ -198,11 +194,6 @@ def release_grpc() -> None:
         _forks.is_grpc_running, _forks.released_at = False, time.monotonic()
 
 
-def needs_backup_poller() -> bool:
-    """Whether only gRPC's backup poller reconnects a blocking channel that has failed to connect."""
-    return tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 80)
-
-
 def is_fork_support_on() -> bool:
     """Whether the application has asked gRPC to stop its own threads at each fork."""
     return os.environ.get("GRPC_ENABLE_FORK_SUPPORT", "").lower() in ("1", "t", "true", "y", "yes")
@@ -247,19 +238,13 @@ def _init_grpc(variable: str, default: str) -> None:
     """
     if _forks.anchor is not None:
         return
-    defaults = {variable: default}
-    if _CANNOT_RECONNECT.fullmatch(grpc.__version__):
-        defaults["GRPC_EXPERIMENTS"] = "-event_engine_client"  # restores gRPC's backup poller
-    if needs_backup_poller():
-        # That poller drives a blocking channel's reconnection. At its default of 5 s, each TLS handshake times out.
-        defaults["GRPC_CLIENT_CHANNEL_BACKUP_POLL_INTERVAL_MS"] = "100"
-    ours = {name: value for name, value in defaults.items() if name not in os.environ}
-    os.environ.update(ours)
+    is_ours = variable not in os.environ
+    os.environ.setdefault(variable, default)
     try:
         _forks.anchor = tls.connect("unix:/", (), None)
     finally:
-        for name in ours:
-            os.environ.pop(name, None)
+        if is_ours:
+            os.environ.pop(variable, None)
 
 
 def pyinstaller_hooks() -> list[str]:

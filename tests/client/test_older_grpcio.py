@@ -7,7 +7,6 @@ import grpc
 import pytest
 
 from gossip_grpc import Client, Node, UnavailableError
-from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.security import tls
 from tests.client.facade import Facade
 from tests.support.nodes import config
@@ -17,7 +16,6 @@ from tests.support.processes import DEADLINE
 
 @pytest.mark.parametrize("other_addresses", [0, 1])
 async def test_a_channel_that_never_reconnects_is_replaced(monkeypatch, other_addresses):
-    use_grpc()  # with the settings for the installed version
     monkeypatch.setattr(grpc, "__version__", "1.78.2")
     addresses = free_ports(1 + other_addresses)
     connect, dead_ends = tls.connect, {addresses[0]: closed_port()}

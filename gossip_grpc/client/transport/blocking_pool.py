@@ -18,7 +18,7 @@ from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE, Pipeline
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd, OnResponse
-from gossip_grpc.runtime.fork_safety import needs_backup_poller, release_grpc
+from gossip_grpc.runtime.fork_safety import release_grpc
 from gossip_grpc.runtime.green_threads import call_in_native_thread, is_grpc_blocking
 from gossip_grpc.runtime.process import current_process
 from gossip_grpc.security import Credentials, tls
@@ -65,9 +65,10 @@ class BlockingPool(ConnectionPool):
     def on_unreachable(self, connection: Connection) -> None:
         """Replace a channel that an older grpcio may never reconnect. A call drives a new channel's handshake itself.
 
-        The backup poller is too slow for TLS if gRPC has read its settings before `use_grpc`.
+        Before 1.80, that is left to gRPC's backup poller. It is too slow for TLS, and some versions disable it.
         """
-        if needs_backup_poller() and connection.may_be_redialled and self.connector.user_channel is None:
+        is_affected = tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 80)
+        if is_affected and connection.may_be_redialled and self.connector.user_channel is None:
             self.discard_connection(connection)
 
     def list_channels(self) -> list[grpc.Channel]:
