@@ -165,6 +165,12 @@ def test_the_release_check_reports_each_result_and_resumes_until_the_tree_change
     assert [name for name, check in repository.read_report()["checks"].items() if check["attempts"]] == ["fleet"]
 
 
+def test_overlapping_runs_keep_the_results_of_each_other(repository):
+    repository.run("all", "chart", SIDE_EFFECT='[ "$call" != "make test-chart" ] || .ci/all images')
+    checks = repository.read_report()["checks"]
+    assert [name for name, check in checks.items() if check["result"] == "passed"] == ["chart", "images"]
+
+
 def test_the_release_check_records_nothing_about_uncommitted_files(repository):
     done = repository.run(
         "all", "--release", "fleet", SIDE_EFFECT='[ "$call" != "make test-fleet" ] || echo >>README.md'
