@@ -151,9 +151,9 @@ async def test_a_client_or_node_without_the_key_is_rejected_everywhere(
         ) as client:
             with pytest.raises(UnavailableError, match="cluster key"):
                 await client.kv.get("k")
-        async with Node(config("b", a, cluster_key_file=other, bootstrap_window=2.0)) as b:
+        async with Node(config("b", a, cluster_key_file=other, bootstrap_window=6.0)) as b:
             await until(lambda: "no secure connection to a peer" in caplog.text)
-            await until(lambda: b.engine.stats.rounds_failed > 20)  # four a second
+            await until(lambda: b.engine.stats.rounds_failed > 60)  # four a second
             assert not b.engine.ready, "several bootstrap windows have passed"
             why = "its certificate is from an untrusted CA" if key else "it closed the connection"
             assert f"{a.peer_address} refuses it: {why}" in b.health().description
