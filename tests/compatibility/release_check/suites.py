@@ -186,7 +186,7 @@ OUTSIDE_THE_POLICY = (
         "The test replaces an internal method, which has a new parameter",
         "a_failed_write_is_retried what_could_not_be_written_is_written_later",
     ),
-    Difference("0.8.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
+    Difference("0.9.0", "The test compares the old chart with the new package's version", "the_chart_knows"),
     Difference(
         "0.5.0",
         "The test counts the entries of internal snapshot chunks, which small sets now share",
@@ -208,10 +208,14 @@ OUTSIDE_THE_POLICY = (
         "the_reset_time_follows_the_clock",
     ),
     Difference(
+        "0.9.0",
+        "The test expects that no setting is ever added",
+        "the_table_of_bad_values the_documentation_names_every_setting",
+    ),
+    Difference(
         "0.8.0",
-        "The test expects that no setting, flag or method is ever added, nor a command with a hyphen",
-        """the_table_of_bad_values the_documentation_names_every_setting both_clients_have_the_same
-        only_settings_with_a_flag the_help_lists_each_command_once""",
+        "The test expects that no flag or method is ever added, nor a command with a hyphen",
+        "both_clients_have_the_same only_settings_with_a_flag the_help_lists_each_command_once",
     ),
     Difference("0.7.0", "The test lists the attributes of an internal object", "a_query_leaves_nothing_behind"),
     Difference(
