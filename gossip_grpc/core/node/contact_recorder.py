@@ -71,13 +71,13 @@ class ContactRecorder:
     def record_response(self, call: Call, sender: Origin, address: str) -> None:
         """A peer has responded to a call."""
         check_generations(self._store, (sender,))
-        name = sender.node_id
+        name, peer = sender.node_id, call.peer
         if name == self._store.origin.node_id:
             self._lifecycle.log_id_conflict(sender, address)
-        peer = call.peer
+        else:
+            self._lifecycle.joining.record_response(peer.address)
         if not self._lifecycle.stage.ready:
             self._lifecycle.joining.record_attempt(peer.address, answered=True)
-        self._lifecycle.joining.record_response(peer.address)
         if peer.node_id != name and peer.node_id is not None:
             self._membership.directory.record_failure(peer)  # the address now belongs to another node
             self.record_call_failure(peer, f"{name} answers there", UnreachableReason.REPLACED)

@@ -68,7 +68,7 @@ class JoinTracker:
             self.rejection = None
 
     def record_response(self, address: str) -> None:
-        """A node of this cluster has responded at an address."""
+        """Another node of this cluster has responded at an address."""
         if address not in self._responding_seeds and address in (seeds := self._membership.directory.seeds()):
             self._responding_seeds = {address, *self._responding_seeds.intersection(seeds)}
 

@@ -367,6 +367,25 @@ def test_an_empty_node_appoints_voters_only_with_most_of_its_three_configured_se
     assert world.conditions.outcomes == [outcome]
 
 
+@pytest.mark.parametrize(
+    ("seeds", "outcome"),
+    [
+        (["alias", "n2"], Reason.NO_MAJORITY),
+        (["alias", "ipv6", "n2", "n3"], Reason.NO_MAJORITY),
+        (["alias", "n2", "n4"], ACKNOWLEDGED),
+    ],
+)
+def test_an_empty_node_does_not_take_its_own_response_for_that_of_another_seed(seeds, outcome):
+    outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
+    world = play(f"{STRICT} bootstrap=1s; {outage}; at 4s join n4 via n1 non-voter; at 30s create n1 name", 6.0)
+    addresses = [world.hosts[name].address if name in world.hosts else f"{name}:1" for name in seeds]
+    world.exchanges.at_address |= dict.fromkeys(["alias:1", "ipv6:1"], world.hosts["n1"])
+    for now in (11.0, 16.0, 21.0, 26.0, 36.0):  # the driver sets the seeds regularly, which clears the aliases
+        world.hosts["n1"].engine.set_seeds(addresses, world.now)
+        world.run_until(now)
+    assert world.conditions.outcomes == [outcome]
+
+
 @pytest.mark.parametrize("setting", ["", "lenient"])
 def test_a_voter_that_restarts_empty_does_not_take_a_new_worker_for_its_cluster(setting):
     outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
