@@ -189,9 +189,13 @@ class PeerDirectory:
         """Whether a configured seed is, or may turn out to be, another node."""
         return self._seeds.expects_peers(self.own_address)
 
-    def lacks_most_seeds(self, responding: set[str]) -> bool:
-        """Whether most of the other configured seeds are neither reached nor among these addresses."""
-        return self._seeds.is_majority_missing(set(self.unreached_seeds()) - responding, self.own_address)
+    def find_seed_peers(self) -> dict[str, str]:
+        """Return the node id of each reachable peer that runs at a seed's address, by that address."""
+        return {address: name for name, address in self._current_peers().seed_peers.items() if self.is_reachable(name)}
+
+    def lacks_most_seeds(self, present: set[str]) -> bool:
+        """Whether most of the other configured seeds are not at these addresses."""
+        return self._seeds.is_majority_missing(set(self.seeds()) - present, self.own_address)
 
     def unreached_seeds(self, *, is_joining: bool = False) -> list[str]:
         """The seeds that are not the address of a reachable peer. A joining node has no bridges to rely on yet."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.members.membership import Membership, MemberState
 
 BootstrapAlone = Literal["off", "on", "if-resolved"]
 
@@ -46,7 +46,7 @@ class JoinTracker:
         self._waiting: set[str] = set()  # addresses of joining peers that last reported that they expect a cluster
         self._was_rejected = False
         self.has_joined_cluster = False
-        self._responding_seeds: set[str] = set()
+        self._responding_seeds: dict[str, str] = {}  # the node id at each address
         self._foreign_rejection: tuple[str, str] | None = None  # address and error of the latest one
 
     # Inputs
@@ -67,10 +67,11 @@ class JoinTracker:
         elif self.rejection is not None and self.rejection[0] == address:
             self.rejection = None
 
-    def record_response(self, address: str) -> None:
+    def record_response(self, address: str, name: str) -> None:
         """Another node of this cluster has responded at an address."""
-        if address not in self._responding_seeds and address in (seeds := self._membership.directory.seeds()):
-            self._responding_seeds = {address, *self._responding_seeds.intersection(seeds)}
+        known = self._responding_seeds
+        if known.get(address) != name and address in (seeds := self._membership.directory.seeds()):
+            self._responding_seeds = {seed: known[seed] for seed in seeds if seed in known} | {address: name}
 
     def record_readiness(self) -> None:
         """The node has become ready."""
@@ -116,8 +117,15 @@ class JoinTracker:
         return self._has_seen_cluster or self.rejection is not None or not has_tried_all_seeds
 
     def lacks_most_seeds(self) -> bool:
-        """Whether this node has met at most half of its seeds, itself included."""
-        return self._membership.directory.lacks_most_seeds(self._responding_seeds)
+        """Whether at most half of this node's seeds, itself included, are live members.
+
+        A response alone is not enough, because the first voters would be appointed without that seed's vote.
+        """
+        membership = self._membership
+        seeds = membership.directory.find_seed_peers() | self._responding_seeds
+        infos = {address: membership.member_info(name) for address, name in seeds.items()}
+        alive = {address for address, info in infos.items() if info is not None and info.status is MemberState.ALIVE}
+        return membership.directory.lacks_most_seeds(alive)
 
     def is_sync_sufficient(self, *, joins: bool) -> bool:
         """Whether a completed sync with one peer makes this node ready.

@@ -386,6 +386,25 @@ def test_an_empty_node_does_not_take_its_own_response_for_that_of_another_seed(s
     assert world.conditions.outcomes == [outcome]
 
 
+def test_an_empty_node_does_not_appoint_itself_when_its_seeds_return():
+    outage = "at 1s create n2 name; at 2s crash n1; at 2s crash n2 disk; at 2s crash n3 disk; at 3s restart n1"
+    calls = "; ".join(f"at {milliseconds}ms create n1 name" for milliseconds in range(12_000, 12_050, 5))
+    back = "at 7s join n4 via n1 non-voter; at 12s restart n2; at 12s restart n3"
+    world = play(f"{STRICT} bootstrap=2s; network latency=5ms; {outage}; {calls}; {back}", 12.0)
+    assert finish(world, 25.0).count(ACKNOWLEDGED) == 1
+
+
+def test_an_empty_node_does_not_count_a_seed_that_responds_and_crashes_before_a_sync():
+    outage = "at 1s crash n1; at 1s crash n3 disk; at 2s restart n1"
+    world = play(f"{STRICT} bootstrap=2s; network latency=5ms; {outage}; at 12s create n1 name", 2.012)
+    act(world, "crash n2 disk")
+    world.run_until(7.0)
+    act(world, "join n4 via n1 non-voter")
+    world.run_until(18.0)
+    assert sorted(world.hosts["n1"].store.members()) == ["n1", "n4"]
+    assert world.conditions.outcomes == [Reason.NO_MAJORITY]
+
+
 @pytest.mark.parametrize("setting", ["", "lenient"])
 def test_a_voter_that_restarts_empty_does_not_take_a_new_worker_for_its_cluster(setting):
     outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
