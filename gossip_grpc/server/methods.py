@@ -117,6 +117,7 @@ class RpcMethod:
         server_streaming: whether the method returns a stream of responses.
         handler: the servicer's method. It receives the request or an iterator of requests, and the caller.
         max_request_bytes: the size limit of each request.
+        needs_message: whether a call without a request is rejected, because an empty one could be another write.
     """
 
     name: str
@@ -126,6 +127,7 @@ class RpcMethod:
     server_streaming: bool
     handler: Callable[[Any, Any], Any]
     max_request_bytes: int = MAX_QUERY_REQUEST_BYTES
+    needs_message: bool = False
 
     @property
     def is_unary(self) -> bool:
@@ -348,6 +350,8 @@ def slow_consumer_error(response: Any, patience: float) -> LimitError:
 def _build_method(descriptor: MethodDescriptor, servicer: object, traced: Traced | None) -> RpcMethod:
     name = f"/{descriptor.containing_service.full_name}/{descriptor.name}"
     handler = getattr(servicer, descriptor.name)
+    rule = descriptor.GetOptions().Extensions[common_pb2.rule]
+    is_write = rule.retry not in (common_pb2.RETRY_UNSPECIFIED, common_pb2.RETRY_READ_ONLY)
     return RpcMethod(
         name,
         GetMessageClass(descriptor.input_type),
@@ -355,9 +359,8 @@ def _build_method(descriptor: MethodDescriptor, servicer: object, traced: Traced
         descriptor.client_streaming,
         descriptor.server_streaming,
         handler if traced is None or descriptor.server_streaming else traced(name, handler),
-        MAX_DATA_REQUEST_BYTES
-        if descriptor.GetOptions().Extensions[common_pb2.rule].carries_data
-        else MAX_QUERY_REQUEST_BYTES,
+        MAX_DATA_REQUEST_BYTES if rule.carries_data else MAX_QUERY_REQUEST_BYTES,
+        needs_message=is_write and bool(descriptor.input_type.fields),
     )
 
 

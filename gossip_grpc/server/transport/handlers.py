@@ -117,7 +117,8 @@ class Handlers(grpc.GenericRpcHandler):
                         return await call.run(respond(method, request, context, call, owner), is_stream=True)
                 # The request is read outside the fair queue, where it would keep a permit for which others may wait.
                 permit = await admission.acquire_permit(owner, call.client)
-                request = await permit.read_request(context.read()) or b""  # grpc.aio.EOF if the caller sent none
+                if (request := await permit.read_request(context.read())) is grpc.aio.EOF:
+                    request = self._replace_missing_request(method, context)
                 self._stats.bytes_received += (size := len(request))
                 call.set_bytes(CALL_BYTES + min(size, SMALL_MESSAGE_BYTES))  # the permits bound larger requests
                 return await call.run(respond(method, request, context, call, owner), is_stream=is_stream)
@@ -135,6 +136,13 @@ class Handlers(grpc.GenericRpcHandler):
         if method.server_streaming:
             return grpc.stream_stream_rpc_method_handler(serve_call)
         return grpc.stream_unary_rpc_method_handler(serve_call)
+
+    def _replace_missing_request(self, method: RpcMethod, caller: Caller) -> bytes:
+        """Return an empty request, unless the call is a write. grpc.aio also reports a cancellation as no request."""
+        if not method.needs_message:
+            return b""
+        self.methods.calls[method.name] += 1
+        raise self.methods.record_failure(LocalError("the call has no complete request; send one message"), caller)
 
     async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
         """Return the serialized response of a call that has only one."""

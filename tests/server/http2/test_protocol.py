@@ -100,6 +100,28 @@ async def test_an_unusual_request_gets_its_status_and_keeps_the_connection(clien
     assert await client.read_outcome(3) == ("OK" if expected == "OK" else "NOT_FOUND")
 
 
+SET_TAGS = "/gossip.v1.ClusterService/SetTags"
+
+
+@pytest.mark.parametrize("ending", [reset(1), data(1, b""), data(1, PUT[:3])], ids=["cancelled", "absent", "truncated"])
+async def test_a_write_whose_request_never_arrives_changes_nothing(engine, node, client, ending):
+    await node.set_tags({"role": "db"})
+    client.send(headers(1, SET_TAGS))
+    await asyncio.sleep(0.1)  # the handler waits for the request
+    client.send(ending)
+    await asyncio.sleep(0.1)
+    assert (await node.members())[0].tags == {"role": "db"}
+    client.send(call(3, SET_TAGS, b""))
+    assert await client.read_outcome(3) == "OK"
+    assert (await node.members())[0].tags == {}
+
+
+@pytest.mark.parametrize("method", ["List", "/grpc.health.v1.Health/Check"])
+async def test_a_read_needs_no_message(client, method):
+    client.send(headers(1, method) + data(1, b""))
+    assert await client.read_outcome(1) == "OK"
+
+
 async def test_an_empty_message_may_be_flagged_as_compressed(client):
     client.send(headers(1, "List", GZIP) + data(1, message(b"", 1)))
     assert await client.read_outcome(1) == "OK"
