@@ -7,11 +7,15 @@ reloads it when the files change. Secret files that other users can access are r
 from __future__ import annotations
 
 import datetime
+import hashlib
 import os
 import re
+import stat
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
 from gossip_grpc.common import input_files
@@ -303,11 +307,21 @@ def _file_states(source: Loader[object]) -> list[tuple[int, ...]]:
     for path in source.files:
         try:
             entry = os.stat(path)  # noqa: PTH116  avoids creating a Path on every poll
+            contents = _hash_file(path, entry.st_ino, entry.st_ctime_ns) if stat.S_ISREG(entry.st_mode) else 0
         except OSError:
             found.append(())
         else:
-            found.append((entry.st_dev, entry.st_ino, entry.st_mtime_ns, entry.st_size, entry.st_mode))
+            found.append((entry.st_dev, entry.st_ino, entry.st_mtime_ns, entry.st_size, entry.st_mode, contents))
     return found
+
+
+@lru_cache(maxsize=256)
+def _hash_file(path: str, _inode: int, _changed_at: int) -> int:
+    """Hash a file once per change. A copy can keep the size and date, and a `chown` alone must cause no reload."""
+    with Path(path).open("rb") as file:
+        digest = hashlib.file_digest(file, "sha256").digest()
+        file.seek(0)  # on macOS, /dev/stdin shares its offset with the next reader
+    return int.from_bytes(digest)
 
 
 def _read_secret(path: str, errors: str = "replace") -> str:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import re
 import time
 from collections.abc import AsyncIterator
@@ -46,6 +47,7 @@ from gossip_grpc.security.access import (
     format_entry,
     new_token,
     parse_access_file,
+    token_hash,
 )
 from gossip_grpc.server.access import certificates as node_certificates
 from gossip_grpc.server.access.rights import (
@@ -182,6 +184,19 @@ def method(name: str) -> RpcMethod:
 
 def guard(path: Path) -> AccessGuard:
     return AccessGuard(ReloadingValue(AccessFile(str(path))), None, AuditLog("a"))
+
+
+@pytest.mark.skipif(os.name == "nt", reason="Windows reports no time of change")
+def test_a_changed_file_is_reloaded_even_if_it_keeps_its_size_and_date(file: Path) -> None:
+    watched, before, old = ReloadingValue(AccessFile(str(file))), file.stat(), TOKENS[Role.ADMIN]
+    time.sleep(0.05)  # longer than a tick of the file system's clock
+    file.chmod(before.st_mode)  # as a kubelet does periodically
+    assert not watched.refresh()
+    time.sleep(0.05)
+    file.write_bytes(file.read_bytes().replace(token_hash(old).encode(), token_hash("new").encode()))
+    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # as `cp -p` does with reproducible builds
+    assert watched.refresh()
+    assert watched.current.find_rights(old, ()) is None
 
 
 def test_a_method_without_a_permission_is_rejected(file: Path) -> None:
