@@ -381,7 +381,9 @@ class Journal:
         if stored is not None and self._start_position is not None:
             state = json.loads(stored[0])
             self._start, self._founded_at = state["start"], state.get("founded_at")
-            self._date_prefixes(state.get("prefixes", self._prefixes))  # 0.9.0 stores none
+            # 0.9.0 names its prefixes only in its position, which is empty after a crash.
+            named = {prefix: 0.0 for prefix in self._prefixes if repr(prefix) in state["position"]}
+            self._date_prefixes(state.get("prefixes", named))
             gaps, self._gaps = self._gaps, [Gap(*gap) for gap in state["gaps"]]
             if state["position"] != self._start_position:
                 cause = "the node did not stop gracefully, or its data or history_prefixes changed"

@@ -3,7 +3,9 @@
 import asyncio
 import re
 import socket
+import sqlite3
 import time
+from contextlib import closing
 from dataclasses import replace
 
 import pytest
@@ -183,6 +185,24 @@ async def test_the_history_of_a_prefix_begins_when_it_is_added(before, after, co
     for _ in range(2):
         async with Node(config(history_prefixes=after, data_dir=str(tmp_path))) as node:
             assert (await restore(node, "1h", f"--until={until}", "--dry-run"))[0] == code
+
+
+@pytest.mark.parametrize(
+    ("before", "is_killed", "code"), [("flags/", False, 6), ("flags/", True, 6), ("u/1", False, 6), ("u/", False, 0)]
+)
+async def test_a_prefix_may_be_added_by_the_upgrade_from_0_9(before, is_killed, code, tmp_path, monkeypatch):
+    monkeypatch.setattr(history_coverage, "REPLICATION_MARGIN", 0)
+    async with Node(config(history_prefixes=before, data_dir=str(tmp_path))) as node:
+        await node.kv.put("u/2", "x")
+        await node.kv.delete("u/2")
+        await asyncio.sleep(1.1)  # a write counts as missed up to a second before a gap
+        until = time.time()
+        await asyncio.sleep(0.01)  # so that the restart's gap begins in a later millisecond
+    with closing(sqlite3.connect(tmp_path / "history.db")) as database, database:
+        database.execute("UPDATE state SET json = json_remove(json, '$.prefixes')")
+        database.execute("UPDATE state SET json = json_set(json, '$.position', '') WHERE ?", (is_killed,))
+    async with Node(config(history_prefixes="flags/,u/", data_dir=str(tmp_path))) as node:
+        assert (await restore(node, "1h", f"--until={until}", "--dry-run"))[0] == code
 
 
 async def test_a_gap_after_the_period_leaves_an_undo_complete(monkeypatch):
