@@ -47,6 +47,7 @@ from tests.support.networks import Network
 from tests.support.nodes import config, servicers, wait_until
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE, NodeProcess
+from tests.support.timing import CALL_TIMEOUT
 
 PACKAGE = Path(gossip_grpc.__file__).parent
 
@@ -138,7 +139,7 @@ def test_an_invalid_keepalive_interval_is_rejected(node: BlockingNode, seconds: 
 
 
 def test_clients_do_not_deliver_keepalives_as_events(node: BlockingNode) -> None:
-    with Client(node.client_address, timeout=DEADLINE) as client, client.register("web", 80) as registration:
+    with Client(node.client_address, timeout=CALL_TIMEOUT) as client, client.register("web", 80) as registration:
         streams: Any = [
             client.kv.watch("k"),
             client.counter.watch("k"),

@@ -29,7 +29,7 @@ from tests.support import processes
 from tests.support.nodes import agree, cluster, config, read_into, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.support.timing import lengthen, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 
 @pytest.fixture(params=[Client, AsyncClient])
@@ -49,7 +49,7 @@ def _hurry(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def client_of(kind: type, address: str | list[str], **options: Any) -> Any:
-    return Facade(kind(address, timeout=DEADLINE, **options), is_blocking=kind is Client)
+    return Facade(kind(address, timeout=CALL_TIMEOUT, **options), is_blocking=kind is Client)
 
 
 def isolated_node() -> Node:

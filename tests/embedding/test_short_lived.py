@@ -19,6 +19,7 @@ from gossip_grpc.storage import copies
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE, NodeProcess, agree
 from tests.support.releases import ROOT
+from tests.support.timing import CALL_TIMEOUT
 from tests.web.test_calls import call
 
 YEAR = 366 * 86_400
@@ -104,7 +105,7 @@ async def test_a_node_with_a_wrong_clock_says_so_and_clients_fail_over(stack: co
         with pytest.raises(UnavailableError) as caught:
             await client.kv.put("k", "v", ttl=60)
         assert (caught.value.reason, caught.value.may_have_taken_effect) == ("CLOCK_WRONG", False)
-    async with AsyncClient([wrong.client_address, right[0].client_address], timeout=DEADLINE) as client:
+    async with AsyncClient([wrong.client_address, right[0].client_address], timeout=CALL_TIMEOUT) as client:
         for number in range(5):
             await client.kv.put(f"k{number}", "v", ttl=600)
             assert await client.counter.limit("rate", 100, window=YEAR)

@@ -14,6 +14,7 @@ from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from tests.support.nodes import agree, cluster, config, failing_disks, until
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE
+from tests.support.timing import CALL_TIMEOUT
 
 
 def increment(value):
@@ -203,7 +204,9 @@ async def test_a_rolling_restart_loses_no_update(tmp_path):
         done, unknown, is_over = [], [], False
 
         async def write(first):
-            async with AsyncClient(addresses[first:] + addresses[:first], shuffle=False, timeout=DEADLINE) as client:
+            async with AsyncClient(
+                addresses[first:] + addresses[:first], shuffle=False, timeout=CALL_TIMEOUT
+            ) as client:
                 while not is_over:
                     try:
                         done.append((await client.kv.update("n", increment, default="0")).value)

@@ -223,7 +223,7 @@ async def test_calls_succeed_while_connections_are_renewed_at_their_maximum_age(
     async with (
         Node(config(max_connection_age=0.3)) as node,
         balance(node) as relay,
-        AsyncClient(relay.address, timeout=DEADLINE) as client,
+        AsyncClient(relay.address, timeout=CALL_TIMEOUT) as client,
         asyncio.timeout(DEADLINE),
     ):
         calls = 0

@@ -30,7 +30,6 @@ from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2, kv_pb2_gr
 from gossip_grpc.server import session_waits
 from tests.support import nodes
 from tests.support.nodes import silence, until
-from tests.support.processes import DEADLINE
 from tests.support.samples import C, D, accusation
 from tests.support.timing import CALL_TIMEOUT, shorten
 
@@ -312,7 +311,7 @@ async def test_a_write_lost_with_its_node_is_reported_once_and_the_client_contin
         lost = await c.first.kv.put("a", "2")
         await kill(c, 0, seen_by=1)
         make: Any = Client if blocking else AsyncClient
-        client = make(c.nodes[1].client_address, timeout=DEADLINE, session=c.first.session)
+        client = make(c.nodes[1].client_address, timeout=CALL_TIMEOUT, session=c.first.session)
         with pytest.raises(SessionLostError, match="has removed them from its session, so retry the call") as caught:
             await done(client.kv.get, "a")
         assert caught.value.reason == "SESSION_LOST"
