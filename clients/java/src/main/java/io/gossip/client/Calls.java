@@ -20,7 +20,8 @@ import io.grpc.protobuf.ProtoMethodDescriptorSupplier;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
-import java.util.concurrent.ExecutionException;
+import java.util.concurrent.CompletionException;
+import java.util.concurrent.Semaphore;
 
 /** Starts unary calls, and completes their requests as the method's rule in the schema requires. */
 final class Calls {
@@ -55,13 +56,18 @@ final class Calls {
     }
     try (var context = Context.current().withCancellation()) {
       var result = start(method, request, CallOptions.DEFAULT.withDeadline(deadline), context, findWrites(receipt));
+      // In the common ForkJoinPool, the future's own wait would run other tasks inside this call, with the caller's locks held.
+      var ended = new Semaphore(0);
+      var unused = result.whenComplete((response, error) -> ended.release());
       try {
-        return result.get();
+        ended.acquire();
+        return result.join();
       } catch (InterruptedException interrupted) {
         context.cancel(interrupted); // the call then ends at once, and knows whether it was sent
+        ended.acquireUninterruptibly();
         boolean isInDoubt = result.handle((response, error) -> error == null || GossipException.from(error).mayHaveTakenEffect()).join();
         throw GossipException.afterInterrupt().withEffect(isInDoubt);
-      } catch (ExecutionException failure) {
+      } catch (CompletionException failure) {
         var error = GossipException.from(failure.getCause());
         throw error.withEffect(error.mayHaveTakenEffect()); // a copy with the caller's stack trace
       }

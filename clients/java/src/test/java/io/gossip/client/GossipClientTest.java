@@ -32,9 +32,11 @@ import java.util.concurrent.BlockingQueue;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.ExecutionException;
 import java.util.concurrent.Executors;
+import java.util.concurrent.ForkJoinPool;
 import java.util.concurrent.Future;
 import java.util.concurrent.LinkedBlockingQueue;
 import java.util.concurrent.TimeUnit;
+import java.util.concurrent.TimeoutException;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.IntFunction;
@@ -135,6 +137,16 @@ class GossipClientTest {
     assertEquals(receipt.session().orElseThrow(), ((KeyValueServiceDeleteRequest) calls.take().request()).getSession());
     var unusedAdd = begin(client -> client.withReceipt(receipt).add("drafts", -1, "once"));
     assertEquals(receipt.session().orElseThrow(), ((CounterServiceAddRequest) calls.take().request()).getSession());
+  }
+
+  @Test
+  void aCallBlocksTheThreadOfAForkJoinPoolLikeAnyOther() throws Exception {
+    // A wait that cooperates with the pool fails here for lack of a spare thread. In the common pool, it also runs other tasks.
+    var pool = new ForkJoinPool(1, ForkJoinPool.defaultForkJoinWorkerThreadFactory, null, false, 1, 1, 1, null, 1, TimeUnit.SECONDS);
+    var found = CompletableFuture.supplyAsync(() -> client.delete("draft"), pool);
+    assertThrows(TimeoutException.class, () -> found.get(1, TimeUnit.SECONDS));
+    calls.take().respond(KeyValueServiceDeleteResponse.newBuilder().setFound(true).build());
+    assertTrue(found.get());
   }
 
   @Test
