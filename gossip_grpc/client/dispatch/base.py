@@ -206,7 +206,9 @@ class BaseDispatcher(ABC):
             return  # the monitor has already found another node, so this must not open the circuit breaker
         if failure.is_slow_handshake:
             pool.on_slow_handshake(connection)
-        elif len(self.targets) == 1 and self.connector.user_channel is None and connection.should_redial(failure):
+        elif self.connector.user_channel is None and (
+            connection.may_be_stuck(failure) or (len(self.targets) == 1 and connection.should_redial(failure))
+        ):
             pool.discard_connection(connection)
         try:
             attempts.on_failure(connection.target, failure)

@@ -24,7 +24,6 @@ from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.monitor import NodeMonitor
 from gossip_grpc.client.transport.pool import Connection, OpenStream
 from gossip_grpc.client.transport.probes import HEALTH_REQUEST, read_health_error
-from gossip_grpc.client.transport.retries import FailureClass
 from gossip_grpc.errors import GossipError
 from gossip_grpc.runtime.fork_safety import use_threads
 from gossip_grpc.runtime.process import ProcessLocal, call_at_normal_exit, current_process, keep_inherited
@@ -190,8 +189,6 @@ class BlockingDispatcher(BaseDispatcher):
         found: Failure | None = failure
         if self.connector.needs_diagnosis(connection.target, failure):
             found = diagnose_failure(connection.target, failure, attempts.time_left())
-        if failure.effect is FailureClass.UNREACHABLE and not failure.is_slow_handshake:
-            pool.on_unreachable(connection)
         self._record_failure(pool, connection, attempts, found, cause)
 
     def close(self) -> None:

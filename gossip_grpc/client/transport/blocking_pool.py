@@ -62,15 +62,6 @@ class BlockingPool(ConnectionPool):
             duplicate.get_connection(target)
         return duplicate
 
-    def on_unreachable(self, connection: Connection) -> None:
-        """Replace a channel that an older grpcio may never reconnect. A call drives a new channel's handshake itself.
-
-        Before 1.80, that is left to gRPC's backup poller. It is too slow for TLS, and some versions disable it.
-        """
-        is_affected = tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 80)
-        if is_affected and connection.may_be_redialled and self.connector.user_channel is None:
-            self.discard_connection(connection)
-
     def list_channels(self) -> list[grpc.Channel]:
         """Return the channels whose threads must be parked during a fork."""
         return list(self._channels) if self._process.is_current() else []
