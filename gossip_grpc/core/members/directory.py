@@ -76,9 +76,16 @@ class PeerDirectory:
         """Recheck the seeds after a generation change: one that responded under this id may have been another node."""
         self._seeds.own_aliases.clear()
 
-    def set_seeds(self, addresses: Iterable[str], *, remembered: Iterable[str] = (), unresolved: int = 0) -> None:
+    def set_seeds(
+        self,
+        addresses: Iterable[str],
+        *,
+        remembered: Iterable[str] = (),
+        unresolved: int = 0,
+        twins: Iterable[tuple[str, str]] = (),
+    ) -> None:
         """Replace the seed addresses (see `Seeds.replace_addresses`)."""
-        if self._seeds.replace_addresses(addresses, remembered, unresolved=unresolved):
+        if self._seeds.replace_addresses(addresses, remembered, unresolved=unresolved, twins=twins):
             self._peer_list = None
 
     def record_contact(self, origin: Origin, address: str, called: str | None = None) -> None:
@@ -195,7 +202,7 @@ class PeerDirectory:
 
     def lacks_most_seeds(self, present: set[str]) -> bool:
         """Whether most of the other configured seeds are not at these addresses."""
-        return self._seeds.is_majority_missing(set(self.seeds()) - present, self.own_address)
+        return self._seeds.is_majority_missing(present, self.own_address)
 
     def unreached_seeds(self, *, is_joining: bool = False) -> list[str]:
         """The seeds that are not the address of a reachable peer. A joining node has no bridges to rely on yet."""
