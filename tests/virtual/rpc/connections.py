@@ -89,7 +89,7 @@ class End:
 
     def __init__(self, connection, owner, tunnel):
         self.host, self.calls, self.is_open, self.other, self.tunnel = owner.host, [], True, None, tunnel
-        self._connection, self._options = connection, owner.options
+        self._connection, self._options, self._ack_count = connection, owner.options, 0
         self._in_flight, self._last_arrival, self._held_count, self._heard_at = deque(), 0.0, 0, scheduler.now
         if tunnel:
             tunnel.on_data, tunnel.on_close = lambda marks: self._receive(len(marks)), self.close
@@ -159,12 +159,17 @@ class End:
         if scheduler.now < self._heard_at + interval:
             scheduler.call_at(self._heard_at + interval, self._ping_if_idle)
             return
-        self.other.deliver(self.deliver, self._ping_if_idle)
+        self.other.deliver(self.deliver, self._receive_ping_ack)
         timeout = self._options.get("grpc.http2.ping_timeout_ms", 60_000) / 1000
-        scheduler.call_later(timeout, self._close_if_silent, self._heard_at)
+        scheduler.call_later(timeout, self._close_without_ack, self._ack_count)
 
-    def _close_if_silent(self, since):
-        if self._heard_at == since:
+    def _receive_ping_ack(self):
+        self._ack_count += 1
+        self._ping_if_idle()
+
+    def _close_without_ack(self, earlier_count):
+        """Other messages do not count, because they may have been sent before the connection died."""
+        if self._ack_count == earlier_count:
             self.close("ping timeout")
 
 
