@@ -98,6 +98,7 @@ async def test_a_wait_fails_for_a_lost_write_until_its_task_has_written_again(se
             await cut_off(doomed, *others)
             await client.kv.put("sale", "1")
             await doomed.stop()
+            await until(lambda: all(one.engine.membership.status("n0") == "DEAD" for one in others))
 
             async def use_in_another_task():
                 with suppress(SessionLostError):

@@ -22,6 +22,7 @@ from gossip_grpc.server.access.admission import (
     AdmissionControl,
 )
 from gossip_grpc.server.fairness import clients, fair_queue
+from gossip_grpc.server.transport.deadlines import CALL_RESOLUTION
 from gossip_grpc.server.transport.statuses import reason_of
 from gossip_grpc.web import calls, http
 from tests.server.test_errors import told_by
@@ -242,7 +243,7 @@ async def test_pipelined_calls_take_turns_and_expire_while_they_wait(node, chann
     )
     await pipeline.write(pipelined_puts(1, 2, timeout_ms=1))
     await until(lambda: noisy.calls == 3)
-    await asyncio.sleep(0.01)
+    await asyncio.sleep(2 * CALL_RESOLUTION)  # a call may outlive its deadline by that resolution
     held.set()
     await pipeline.done_writing()
     assert await pipeline.read() is grpc.aio.EOF
