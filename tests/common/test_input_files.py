@@ -117,6 +117,7 @@ ELSEWHERE = {
     "client/streaming/mirror_cache.py": "the cache file that it has written itself",
     "client/transport/pipeline.py": "streams",
     "runtime/srv_lookup.py": "/etc/resolv.conf",
+    "security/sources.py": "hashes the bytes of a file, to notice that it was replaced",
     "embedding/worker_slots.py": "a lock file",
     "runtime/directories.py": "what its workers have written",
     "limiter/host/database.py": "the table of rate limits",
