@@ -63,3 +63,39 @@ def test_a_finalizer_can_write_and_close_its_client_while_the_interpreter_exits(
         done = subprocess.run(command, check=True, timeout=DEADLINE, capture_output=True, text=True)
         assert "Traceback" not in done.stderr
         assert node.kv.get("state").value == "down"
+
+
+FREEZES_WITH_THE_LOCKS_OF_STREAMS = """
+import gc, sys, threading
+from gossip_grpc import Client
+
+scope = {"locks": set()}  # a frozen thread keeps its globals from being finalized
+exec('''
+def note_lock(frame, *_):
+    if frame.f_code.co_name == "handle_event":
+        locks.add(frame.f_locals["state"].condition)
+''', scope)
+
+gc.set_threshold(0)  # only the exit collects garbage
+threading.setprofile(scope["note_lock"])
+client = Client(sys.argv[2])
+exec(sys.argv[1])
+assert scope["locks"]
+holder = threading.Thread(target=lambda: [lock.acquire() for lock in scope["locks"].copy()])
+holder.start()
+holder.join()
+"""
+
+STREAM_USES = {
+    "closed-mirror": "with client, client.kv.mirror(): pass",
+    "pipeline": "for _ in range(200): client.kv.put('key', 'value')\nclient.close()",
+}
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("use", STREAM_USES)
+def test_a_process_exits_although_grpc_is_frozen_while_it_delivers_the_event_of_a_stream(use):
+    with testing.cluster(1) as (node,):
+        command = [sys.executable, "-c", FREEZES_WITH_THE_LOCKS_OF_STREAMS, STREAM_USES[use], node.client_address]
+        done = subprocess.run(command, check=True, timeout=DEADLINE, capture_output=True, text=True)
+        assert "Traceback" not in done.stderr

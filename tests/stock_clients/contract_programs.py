@@ -114,7 +114,10 @@ class Program:
     async def close(self):
         """End the program's input, after which its closed client must let it exit."""
         self._process.stdin.close()
-        assert await asyncio.wait_for(self._process.wait(), DEADLINE) == 0, self
+        try:
+            assert await asyncio.wait_for(self._process.wait(), DEADLINE) == 0, self
+        except TimeoutError:
+            raise AssertionError(f"{self} has not exited") from None
 
     async def read_responses(self):
         async for line in self._process.stdout:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 import threading
 import time
-from collections.abc import Generator
+from collections.abc import Callable, Generator
 from contextlib import closing, suppress
 from functools import partial
 from typing import Any, TypeVar
@@ -218,4 +218,25 @@ def _create_exit_pools() -> None:
             dispatcher.create_exit_pool()
 
 
+def _guard_call_finalizers() -> None:
+    """Keep gRPC from finalizing its calls once daemon threads are frozen, because one of them may hold a call's lock.
+
+    A stream that has ended with an error is in a reference cycle, so it often lasts until the final garbage collection.
+    """
+    for call_class in grpc.RpcContext.__subclasses__():
+        if (finalize := vars(call_class).get("__del__")) is not None:
+            setattr(call_class, "__del__", _skip_while_finalizing(finalize))  # noqa: B010  mypy rejects an assignment
+
+
+def _skip_while_finalizing(finalize: Callable[[object], None]) -> Callable[[object], None]:
+    is_finalizing = sys.is_finalizing  # this module's globals may be gone by then
+
+    def finalize_unless_frozen(call: object) -> None:
+        if not is_finalizing():
+            finalize(call)
+
+    return finalize_unless_frozen
+
+
 call_at_normal_exit(_create_exit_pools)
+call_at_normal_exit(_guard_call_finalizers)
