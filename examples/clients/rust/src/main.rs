@@ -59,8 +59,8 @@ async fn use_next_node(registration: Registration, tasks: &mut JoinSet<Outcome>,
             return outcome?;
         }
     }
-    let request = with_headers(DiscoveryServiceHoldRequest { registration: Some(registration) });
-    let accepted = timeout(*wait, DiscoveryServiceClient::new(node.clone()).hold(request)).await;
+    let request = DiscoveryServiceHoldRequest { registration: Some(registration), ..Default::default() };
+    let accepted = timeout(*wait, DiscoveryServiceClient::new(node.clone()).hold(with_headers(request))).await;
     // Wait longer after a timeout, so that reconnects do not overload a slow node.
     let mut hold = accepted.inspect_err(|_| *wait = (2 * *wait).min(60 * SECOND))??.into_inner();
     hold.message().await?;
