@@ -17,6 +17,7 @@ from gossip_grpc.client.operations import history as operations
 from gossip_grpc.gen.gossip.v1 import history_pb2, history_pb2_grpc
 from gossip_grpc.security.access import token_hash
 from gossip_grpc.server.history import recorder
+from gossip_grpc.server.transport.listeners import Servers
 from tests.support.nodes import agree, cluster, config, until
 
 KEPT = {"history_prefixes": "users/", "profile": "local"}
@@ -283,6 +284,24 @@ async def test_a_blocked_journal_delays_no_write_and_no_read_beyond_its_timeout(
             other.execute("BEGIN IMMEDIATE")
             await node.kv.put_many([("users/7", "one"), ("users/7", "two")])
             assert "has not responded" in (await node.kv.history("users/7")).sources[0].problem
+
+
+async def test_a_value_that_a_peer_replaces_while_the_node_stops_stays_in_its_history(tmp_path, monkeypatch):
+    stop_servers = Servers.stop
+
+    async def stop_after_a_push(servers, grace):
+        monkeypatch.undo()
+        await peer.join(node.peer_address)
+        await until(lambda: node.engine.store.coverage.sequence(peer.engine.store.origin) >= sequence)
+        await stop_servers(servers, grace)
+
+    async with Node(config(**KEPT)) as peer, Node(config("stopping", data_dir=str(tmp_path), **KEPT)) as node:
+        await node.kv.put("users/7", "old")
+        await peer.kv.put("users/7", "new")
+        sequence = peer.engine.store.coverage.sequence(peer.engine.store.origin)
+        monkeypatch.setattr(Servers, "stop", stop_after_a_push)
+    async with Node(config("stopping", data_dir=str(tmp_path), **KEPT)) as node:
+        assert [version.value for version in await node.kv.history("users/7")] == ["new", "old"]
 
 
 async def test_a_run_without_the_journal_is_a_gap_and_a_graceful_restart_is_not(tmp_path):
