@@ -74,6 +74,8 @@ class RecordWorker:
         client.session = Session()
         await client.kv.put(key, "x", durability="memory")
         holder, *_ = await client.wait_for_copies()
+        if holder.node_id not in self._world.addresses:
+            return  # a job that embeds a node serves no clients, and its copy ends with it
         write = ConfirmedWrite(key, holder.node_id, holder.durability is Durability.DISK, begun, now())
         self._world.history.confirmed_writes.append(write)
         found = await self._readers[self._world.addresses[holder.node_id]].kv.get(key, default=None)
