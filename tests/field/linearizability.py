@@ -6,6 +6,10 @@ from collections import Counter
 from pathlib import Path
 
 
+def collect_keys(call):
+    return {*call["conditions"], *call["writes"]}
+
+
 class History:
     """The calls that had, or may have had, a result. An empty value means that a key is absent."""
 
@@ -24,13 +28,24 @@ class History:
 
     def add_final_read(self, time, values):
         """Require the values that the nodes have converged on."""
-        keys = {key for call in self.calls for key in (*call["conditions"], *call["writes"])}
-        self.add_call(time, time, {key: values.get(key, "") for key in keys}, {})
+        for keys in self._group_keys():
+            self.add_call(time, time, {key: values.get(key, "") for key in keys}, {})
+            self.counts["ok"] -= 1  # the tests count the calls of their workload
 
     def is_linearizable(self):
+        # Calls without a common key cannot affect each other, but one search would try all their interleavings.
+        histories = [[call for call in self.calls if collect_keys(call) & keys] for keys in self._group_keys()]
         folder = Path(__file__).with_name("porcupine")
         verdict = subprocess.check_output(
-            ["go", "run", "."], cwd=folder, input=json.dumps(self.calls), text=True
+            ["go", "run", "."], cwd=folder, input=json.dumps(histories), text=True
         ).strip()
         assert verdict in ("Ok", "Illegal"), "Porcupine has timed out"
         return verdict == "Ok"
+
+    def _group_keys(self):
+        """Return disjoint sets of keys, such that each call stays within one set."""
+        groups = []
+        for keys in map(collect_keys, self.calls):
+            joined = keys.union(*(group for group in groups if group & keys))
+            groups = [group for group in groups if not group & keys] + [joined]
+        return groups

@@ -60,3 +60,21 @@ def test_the_history_of_a_planted_fault_is_rejected(fault, calls):
     assert simulate(text).is_linearizable()
     with plant_fault(fault):
         assert not simulate(text).is_linearizable()
+
+
+@pytest.mark.parametrize("is_half_applied", [False, True])
+def test_an_unknown_batch_is_checked_as_a_whole_beside_unrelated_keys(is_half_applied):
+    history = History()
+    history.add_call(0, 1, {"first": ""}, {"first": "1"})
+    history.add_call(2, 3, {"x": ""}, {"x": "2", "y": "3"}, "unknown")
+    history.add_call(4, 5, {"last": ""}, {"last": "4"})
+    history.add_final_read(6, {"first": "1", "x": "2", "y": "" if is_half_applied else "3", "last": "4"})
+    assert history.is_linearizable() != is_half_applied
+
+
+def test_unrelated_keys_do_not_multiply_the_search():
+    history, keys = History(), [f"key{number}" for number in range(40)]
+    for key in keys:
+        history.add_call(0, 1, {key: ""}, {key: "created"})
+    history.add_final_read(2, dict.fromkeys(keys[1:], "created"))
+    assert not history.is_linearizable()

@@ -1,4 +1,4 @@
-// Reads a history of conditional writes as JSON, and prints whether Porcupine finds it linearizable.
+// Reads independent histories of conditional writes as JSON, and prints whether Porcupine finds them all linearizable.
 package main
 
 import (
@@ -49,11 +49,7 @@ func step(before, input, _ any) (bool, any) {
 	return true, state{values: values}
 }
 
-func main() {
-	var calls []call
-	if err := json.NewDecoder(os.Stdin).Decode(&calls); err != nil {
-		log.Fatal(err)
-	}
+func checkHistory(calls []call) porcupine.CheckResult {
 	history := []porcupine.Operation{{Input: call{Outcome: end}, Call: math.MaxInt64 - 2, Return: math.MaxInt64 - 1}}
 	for _, c := range calls {
 		if c.Outcome == "unknown" {
@@ -68,5 +64,19 @@ func main() {
 			return a.(state).isOver == b.(state).isOver && maps.Equal(a.(state).values, b.(state).values)
 		},
 	}
-	fmt.Println(porcupine.CheckOperationsTimeout(model, history, 5*time.Minute))
+	return porcupine.CheckOperationsTimeout(model, history, 5*time.Minute)
+}
+
+func main() {
+	var histories [][]call
+	if err := json.NewDecoder(os.Stdin).Decode(&histories); err != nil {
+		log.Fatal(err)
+	}
+	verdict := porcupine.Ok
+	for _, calls := range histories {
+		if verdict = checkHistory(calls); verdict != porcupine.Ok {
+			break
+		}
+	}
+	fmt.Println(verdict)
 }
