@@ -162,10 +162,10 @@ test-seeds: $(VENV)/test.stamp ## Run each simulated workload and the one on vir
 	$(PYTEST) tests/lab/test_workloads.py --seeds $(FIRST_SEED)..$$(($(FIRST_SEED) + 99))
 	$(VIRTUAL_PYTEST) tests/virtual/workload --timings $(FIRST_SEED)..$$(($(FIRST_SEED) + 49))
 
-test-pythons: .tools/package.stamp ## Test virtual time and its workload on every supported Python
+test-pythons: .tools/package.stamp .tools/bin/uv ## Test virtual time and its workload on every supported Python
 	@for version in $(PYTHON_VERSIONS); do \
 	  python=$$(.ci/python $$version .tools/package/bin/uv .tools/package/bin/patchelf); \
-	  PYTHON=$$python scripts/environment .tools/virtual-$$version --editable '.[test-core]'; \
+	  PYTHON=$$python $(WITH_TOOLS) scripts/environment .tools/virtual-$$version --editable '.[test-core]'; \
 	  .tools/virtual-$$version/bin/python -m tests.virtual -q tests/virtual tests/server/test_sessions.py; \
 	done
 
