@@ -20,13 +20,14 @@ import pytest
 
 from gossip_grpc import ConfigError, Node
 from gossip_grpc.storage.writer import Storage
+from gossip_grpc.web import calls as web_calls
 from gossip_grpc.web import http as web_http
 from gossip_grpc.web.port import HttpPort
 from tests.conftest import IN_CI
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.support.timing import CALL_TIMEOUT, shorten
+from tests.support.timing import CALL_TIMEOUT, lengthen, shorten
 
 
 class Answer(NamedTuple):
@@ -311,6 +312,13 @@ def test_load_balancers_close_idle_connections_before_the_node_does() -> None:
 
 async def test_a_watcher_that_reads_nothing_is_told_why_its_watch_has_ended(monkeypatch: pytest.MonkeyPatch) -> None:
     shorten(monkeypatch, web_http, "WRITE_TIMEOUT", 0.1)
+    timeout, build_error = web_http.WRITE_TIMEOUT, web_calls.slow_consumer_error
+
+    def end_watch(*arguments):
+        lengthen(monkeypatch, web_http, "WRITE_TIMEOUT")  # the same timeout limits the delivery of the error
+        return build_error(*arguments)
+
+    monkeypatch.setattr(web_calls, "slow_consumer_error", end_watch)
     async with Node(config()) as node:
         for number in range(40):  # more than the buffers of both sides take
             await node.kv.put(f"k{number}", "v" * 500_000)
@@ -331,10 +339,7 @@ async def test_a_watcher_that_reads_nothing_is_told_why_its_watch_has_ended(monk
             whole = await reader.readuntil(b"\r\n0\r\n\r\n")
         error = json.loads(whole.splitlines()[-4])["error"]
         assert error["code"] == "resource_exhausted"
-        assert (
-            error["message"]
-            == f"the caller has read nothing for {web_http.WRITE_TIMEOUT:g} s; start over, and read faster"
-        )
+        assert error["message"] == f"the caller has read nothing for {timeout:g} s; start over, and read faster"
         writer.close()
 
 
