@@ -18,7 +18,7 @@ from gossip_grpc.core.messages import (
 )
 from gossip_grpc.core.node.leaving import Handover
 from gossip_grpc.core.node.lifecycle import Lifecycle
-from gossip_grpc.core.replica.compatibility import mark_retired
+from gossip_grpc.core.replica.compatibility import has_retired, mark_retired
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import Scheduler
 from gossip_grpc.core.writing.hit_buffer import HitBuffer
@@ -62,10 +62,10 @@ class Departure:
                 if is_final and (records := self._past_members.name_heir(now)):
                     self._broadcast.push_records(records, None, now)
                 member = self._lifecycle.member._replace(left=True, left_at=now + self._store.wall_offset)
+                is_retiring_voter = has_retired(member) and self._conditions.is_enforced
                 member = mark_retired(member) if is_final else member  # without a disk, it can never vote again
-                self._handover = Handover(
-                    self._lifecycle.announce_member(member, now), self._store.coverage.copy(), now
-                )
+                record, held = self._lifecycle.announce_member(member, now), self._store.coverage.copy()
+                self._handover = Handover(record, held, now, is_retiring_voter=is_retiring_voter)
                 self._push_leave_record(self._handover)
         peers, is_needed = len(self._membership.directory.reachable_peers()), self._conditions.holds_up_leave()
         if self._handover is None or self._handover.is_finished(peers, now, is_needed=is_needed):

@@ -20,6 +20,9 @@ from gossip_grpc.core.replica.store import Store
 LEAVE_TIMEOUT = 3.0
 """Seconds after which a leaving node stops, even without acknowledgements."""
 
+VOTER_RETIREMENT_TIMEOUT = 30.0
+"""The same after `leave --wait` with strict conditions. A voter that stops in mid-change leaves its site no quorum."""
+
 REQUIRED_LEAVE_ACKS = 2
 """Remaining peers that must hold all of a leaving node's data before it stops, or all peers if there are fewer."""
 
@@ -40,16 +43,17 @@ class Handover:
         record: the leave record, which is the node's last member record.
         held: the node's version vector when it began to leave.
         now: the time at which it began to leave.
+        is_retiring_voter: whether an operator retires the node from a site with strict conditions.
 
     Attributes:
         acks: the peers that hold both.
     """
 
-    def __init__(self, record: Record, held: Coverage, now: float) -> None:
+    def __init__(self, record: Record, held: Coverage, now: float, *, is_retiring_voter: bool = False) -> None:
         self.acks: set[str] = set()
         self._record = record
         self._held = held
-        self._deadline = now + LEAVE_TIMEOUT
+        self._deadline = now + (VOTER_RETIREMENT_TIMEOUT if is_retiring_voter else LEAVE_TIMEOUT)
         self._next_retry = now + LEAVE_RETRY_INTERVAL
         self._settlements: dict[str, PushRequest] = {}  # unanswered, by peer
 

@@ -184,6 +184,19 @@ def test_an_unlisted_job_without_a_disk_never_votes_and_so_cannot_stop_its_site(
     assert finish(world, 50.0) == [ACKNOWLEDGED] * 2
 
 
+def test_a_retiring_voter_stays_until_a_slow_disk_has_the_change():
+    retirements = "at 3s retire n3 30s; at 10s disk n1 1s; at 11s retire n2 60s; at 40s disk n1 2ms"
+    world = play(f"{DECLARED}; {retirements}; at 50s update n1 list", 50.0)
+    assert finish(world, 60.0) == [ACKNOWLEDGED] * 2
+    assert list_voters(world) == ["n1"]
+
+
+def test_a_retiring_voter_does_not_wait_for_a_change_that_lacks_a_quorum():
+    site = f"{DECLARED.replace('cluster 3', 'cluster 4')}; at 0s disk n4 2ms"
+    world = play(f"{site}; at 6s crash n1 disk; at 6s crash n2 disk; at 20s retire n3 30s", 26.0)
+    assert [host.name for host in world.live_hosts()] == ["n4"]
+
+
 # Rule 3
 
 
