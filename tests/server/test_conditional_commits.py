@@ -11,7 +11,7 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.storage import schema
 from tests.support.nodes import cluster, config, settle, until
-from tests.support.timing import shorten
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 
 @asynccontextmanager
@@ -75,6 +75,27 @@ async def test_a_voter_keeps_its_held_group_across_a_restart(tmp_path, monkeypat
     async with Node(stored) as node:
         await node.kv.create("next", "1")
         assert (await node.kv.get("held")).value == b"\xff"
+
+
+async def test_a_write_that_the_voters_only_hold_is_not_reported_as_lost(tmp_path, monkeypatch):
+    shorten(monkeypatch, "gossip_grpc.server.session_waits.LOST_WRITE_TIMEOUT", 0.0)
+    async with run_site(tmp_path, monkeypatch, strict_conditions="on") as ((deciding, *others), _):
+        deciding.engine.conditions.groups.store_group = lambda *_: None  # as if it died before it could gossip
+        async with AsyncClient(deciding.client_address) as client:
+            await client.kv.create("second", "1")
+            session = client.session
+        await until(lambda: all(node.engine.store.promise.held.records for node in others))
+        for node in others:
+            node.engine.conditions.proposer.is_chosen = lambda _: False  # the successor needs some time
+        deciding.failure = "killed"  # so that it does not announce a leave
+        await deciding.stop()
+        await until(lambda: others[1].engine.membership.status("a") == "DEAD")
+        async with AsyncClient(others[1].client_address, session=session) as client:
+            read = asyncio.ensure_future(client.kv.get("second", timeout=CALL_TIMEOUT))
+            await until(lambda: others[1].sessions.waiting or read.done())
+            for node in others:
+                del node.engine.conditions.proposer.is_chosen
+            assert (await read).value == "1"
 
 
 async def test_a_forwarded_write_whose_connection_breaks_is_not_sent_again(monkeypatch):
