@@ -12,6 +12,7 @@ from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
+from functools import partial
 from typing import Any, Protocol, TypeAlias
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
@@ -173,7 +174,8 @@ class MethodTable:
         refused: called with the caller and each error that its request has caused.
         admit: checks a caller before its requests are read.
         authorize: checks each request.
-        follow: detect that a stream must end, for example because its caller has lost its permission.
+        follow: detect that a stream must end, for example because its caller has lost its permission. With these and
+            `admit`, an idle stream of requests also ends once an empty request would be rejected.
         traced: wraps the handlers of single-response methods to record spans; None if tracing is off.
 
     Attributes:
@@ -347,8 +349,11 @@ class MethodTable:
             raise self.record_failure(error, caller) from error
 
     async def _decode_requests(
-        self, method: RpcMethod, requests: AsyncIterator[Request], caller: Caller
+        self, method: RpcMethod, requests: AsyncGenerator[Request, None], caller: Caller
     ) -> AsyncIterator[Any]:
+        if self._follow and self._admit is not None:
+            check = partial(self._decode_request, method, b"", caller)
+            requests = self._checker.guard_stream(requests, check, checks_items=False)
         async for request in requests:
             try:
                 message = self._decode_request(method, request, caller)

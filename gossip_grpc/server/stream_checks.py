@@ -10,7 +10,7 @@ from typing import Any, TypeAlias
 IDLE_CHECK_INTERVAL = 1.0
 """Seconds between checks of an idle stream."""
 
-StreamCheck: TypeAlias = Callable[[], None]
+StreamCheck: TypeAlias = Callable[[], object]
 """Raises ProtocolError to end a stream."""
 
 
@@ -22,16 +22,18 @@ class StreamChecker:
         self._errors: dict[asyncio.Timeout, Exception] = {}
         self._has_timer = False
 
-    async def guard_stream(self, responses: AsyncGenerator[Any, None], check: StreamCheck) -> AsyncGenerator[Any, None]:
-        """Yield responses for as long as `check` passes. It runs before each response, and periodically while idle."""
-        async with contextlib.aclosing(responses):
+    async def guard_stream(
+        self, items: AsyncGenerator[Any, None], check: StreamCheck, *, checks_items: bool = True
+    ) -> AsyncGenerator[Any, None]:
+        """Yield items while `check` passes. It runs periodically while idle, and by default before each item."""
+        async with contextlib.aclosing(items):
             while True:
-                interruption, response = asyncio.timeout(None), None
+                interruption, item = asyncio.timeout(None), None
                 self._idle[interruption] = check
                 self._schedule_timer()
                 try:
                     async with interruption:
-                        response = await anext(responses, None)
+                        item = await anext(items, None)
                 except TimeoutError:
                     if interruption not in self._errors:
                         raise
@@ -43,10 +45,11 @@ class StreamChecker:
                         raise error
                     finally:
                         del error  # its traceback refers to this frame
-                if response is None:
+                if item is None:
                     return
-                check()
-                yield response
+                if checks_items:
+                    check()
+                yield item
 
     def _schedule_timer(self) -> None:
         if self._idle and not self._has_timer:

@@ -8,6 +8,7 @@ from contextlib import asynccontextmanager, closing, suppress
 
 import grpc
 import h11
+from google.protobuf import json_format
 from google.rpc import code_pb2, status_pb2
 
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, pipeline_pb2, pipeline_pb2_grpc
@@ -26,11 +27,27 @@ def method_table(node):
     return node._servers.client_methods  # noqa: SLF001
 
 
+@asynccontextmanager
+async def run_beside(work):
+    task = asyncio.create_task(work)
+    try:
+        yield
+    finally:
+        task.cancel()
+        await asyncio.gather(task, return_exceptions=True)
+
+
 class Transport:
-    """The calls of one client. With `is_brief`, a stream counts as OK at its first response."""
+    """The calls of one client. With `is_brief`, a stream counts as OK at its first response.
+
+    A transport that can carry a stream of requests has `send_stream`, which takes them from a queue until None.
+
+    Attributes:
+        received: the bytes of all responses.
+    """
 
     def __init__(self, node, channel, token):
-        self.node, self.channel = node, channel
+        self.node, self.channel, self.received = node, channel, bytearray()
         self.metadata = [("authorization", f"Bearer {token}")] if token else []
 
     @staticmethod
@@ -56,14 +73,28 @@ class SmallCalls(Transport):
     async def call_path(self, path, data, *, is_brief):
         start = self.channel.unary_stream(path)  # each kind of call is such a stream
         call = start(data, metadata=self.metadata, compression=self.compression)
+        return await self._read_status(call, is_brief=is_brief)
+
+    async def _read_status(self, call, *, is_brief):
         try:
             with suppress(grpc.aio.AioRpcError):
-                async for _ in call:
+                async for response in call:
+                    self.received += response
                     if is_brief:
                         return "OK"
             return (await call.code()).name
         finally:
             call.cancel()
+
+    async def send_stream(self, path, requests):
+        async def write_requests():
+            while (request := await requests.get()) is not None:
+                await call.write(request.SerializeToString())
+            await call.done_writing()
+
+        call = self.channel.stream_stream(path)(metadata=self.metadata)
+        async with run_beside(write_requests()):
+            return await self._read_status(call, is_brief=False)
 
 
 class SingleCalls(SmallCalls):
@@ -103,6 +134,7 @@ class Pipeline(Transport):
             self._greeting.set_result(await self._stream.read())
             while (response := await self._stream.read()) is not grpc.aio.EOF:
                 for answer in response.answers:
+                    self.received += answer.response
                     code = status_pb2.Status.FromString(answer.status).code
                     self._statuses.pop(answer.id).set_result(code_pb2.Code.Name(code))
 
@@ -114,30 +146,90 @@ class Http(Transport):
     def can_carry(method):
         return not (method.client_streaming and method.server_streaming)
 
+    codec = "proto"
+
+    @staticmethod
+    def encode(request):
+        return request.SerializeToString()
+
     async def call(self, method, request, *, is_brief=True):
-        body, is_stream = request.SerializeToString(), not Transport.can_carry(method)
-        body = struct.pack(">BI", 0, len(body)) * is_stream + body
-        headers = [("host", self.node.http_address), ("content-length", str(len(body))), *self.metadata]
-        headers.append(("content-type", "application/connect+proto" if is_stream else "application/proto"))
-        reader, writer = await asyncio.open_connection(*self.node.http_address.split(":"))
-        connection, content, status = h11.Connection(h11.CLIENT), b"", 0
-        with closing(writer):
-            writer.write(connection.send(h11.Request(method="POST", target=path_of(method), headers=headers)) + body)
-            while not isinstance(event := connection.next_event(), h11.EndOfMessage):
-                if event is h11.NEED_DATA:
+        is_brief = is_brief and method.server_streaming
+        if method.client_streaming or (method.server_streaming and self.codec == "proto"):
+            return await self.send_stream(path_of(method), fill_queue(request, None), is_brief=is_brief)
+        async with self._post(path_of(method), f"application/{self.codec}") as (send, receive):
+            send(h11.Data(self.encode(request)), h11.EndOfMessage())
+            status, content = await receive(lambda content: is_brief and b"\n" in content)
+        if status != 200:
+            return json.loads(content)["code"].upper()
+        lines = content.splitlines() if method.server_streaming else []
+        return _name_status(lines[0 if is_brief else -1]) if lines else "OK"
+
+    async def send_stream(self, path, requests, *, is_brief=False):
+        async def write_requests():
+            while (request := await requests.get()) is not None:
+                send(h11.Data(struct.pack(">BI", 0, len(body := self.encode(request))) + body))
+            send(h11.EndOfMessage())
+
+        media = f"application/connect+{self.codec}"
+        async with self._post(path, media) as (send, receive), run_beside(write_requests()):
+            _, content = await receive(lambda content: is_brief and content[0] == 0)
+        if is_brief and content[0] == 0:
+            return "OK"
+        while content[0] == 0:
+            content = content[5 + int.from_bytes(content[1:5]) :]
+        return _name_status(content[5:])
+
+    @asynccontextmanager
+    async def _post(self, path, media):
+        """Yield a function that sends the request's events, and one that returns the response's status and body."""
+
+        def send(*events):
+            writer.write(b"".join(map(connection.send, events)))
+
+        async def receive(is_enough):
+            content, status = b"", 0
+            while not (content and is_enough(content)):
+                if (event := connection.next_event()) is h11.NEED_DATA:
                     connection.receive_data(await reader.read(65_536))
                 elif isinstance(event, h11.Response):
                     status = event.status_code
-                elif (content := content + event.data)[0] == 0 and is_brief and method.server_streaming:
-                    return "OK"
-        if status != 200:
-            return json.loads(content)["code"].upper()
-        while is_stream and content[0] == 0:
-            content = content[5 + int.from_bytes(content[1:5]) :]
-        return json.loads(content[5:]).get("error", {}).get("code", "ok").upper() if is_stream else "OK"
+                elif isinstance(event, h11.Data):
+                    content += event.data
+                else:
+                    break
+            self.received += content
+            return status, content
+
+        headers = [("host", self.node.http_address), ("content-type", media), ("transfer-encoding", "chunked")]
+        reader, writer = await asyncio.open_connection(*self.node.http_address.split(":"))
+        connection = h11.Connection(h11.CLIENT)
+        with closing(writer):
+            send(h11.Request(method="POST", target=path, headers=headers + self.metadata))
+            yield send, receive
 
 
-TRANSPORTS = {"single": SingleCalls, "batch": SmallCalls, "pipeline": Pipeline, "http": Http}
+class Json(Http):
+    """JSON on the HTTP port, as from curl. The node passes these requests on as messages instead of bytes."""
+
+    codec = "json"
+
+    @staticmethod
+    def encode(request):
+        return json_format.MessageToJson(request).encode()
+
+
+def _name_status(last_message):
+    return json.loads(last_message).get("error", {}).get("code", "ok").upper()
+
+
+def fill_queue(*items):
+    queue = asyncio.Queue()
+    for item in items:
+        queue.put_nowait(item)
+    return queue
+
+
+TRANSPORTS = {"single": SingleCalls, "batch": SmallCalls, "pipeline": Pipeline, "http": Http, "json": Json}
 
 
 @asynccontextmanager

@@ -321,6 +321,8 @@ class AccessGuard:
         if self.is_open and need is not None and need is not _require_admin:
             return
         self._trust.check(caller)  # again, because the call may have arrived on an older pipeline stream
+        if self._access is None:
+            self._check_key_token(caller)
         if need is _allow_anonymous or (self._access is None and need is not None and need is not _require_admin):
             return
         rights = None
@@ -355,9 +357,10 @@ class AccessGuard:
             nonlocal known, key_tokens
             try:
                 self._trust.check_chain(chain)
-                if access is None or (access.current is known and self._list_key_tokens() == key_tokens):
+                current = access.current if access else None
+                if current is known and self._list_key_tokens() == key_tokens:
                     return
-                known, key_tokens = access.current, self._list_key_tokens()
+                known, key_tokens = current, self._list_key_tokens()
                 self.authorize(method, copy(request), caller)
             except LocalError as error:  # retryable, since the client may have the new key or token by now
                 raise NotReadyError(str(error)) from None
@@ -423,6 +426,18 @@ class AccessGuard:
         """With an access file, the holder of a cluster key sends its token, and TLS asks for no certificate."""
         return self._credentials.current.tokens if self._credentials else ()
 
+    def _is_key_token(self, token: str) -> bool:
+        return bool(token) and token_hash(token) in map(token_hash, self._list_key_tokens())
+
+    def _check_key_token(self, caller: Caller) -> None:
+        """The HTTP port takes the token of a cluster key in place of a certificate, but checks it only once."""
+        if self._list_key_tokens() and caller.peer().startswith("http:") and not self._is_key_token(token_of(caller)):
+            raise LocalError(
+                "the caller's token is from a cluster key that was removed; get the current one with `gossip-grpc key "
+                "token`",
+                reason=Reason.UNAUTHENTICATED,
+            )
+
     def _find_key_id(self, caller: Caller) -> str:
         """Return the id of a caller's cluster key. The certificate counts first, since a connection keeps its own."""
         if self._credentials is None or not (current := self._credentials.current).key_ids:
@@ -438,8 +453,7 @@ class AccessGuard:
         names = _certificate_names(caller.auth_context())
         if self._access is None:
             return admin_rights(names[0] if names else "anyone")
-        token = token_of(caller)
-        if token and token_hash(token) in map(token_hash, self._list_key_tokens()):
+        if self._is_key_token(token := token_of(caller)):
             return admin_rights("cluster key")
         rights = self._access.current.find_rights(token, names)
         if rights is None:

@@ -390,6 +390,7 @@ class StandardServices:
             refused=clients.count_failure if clients else None,
             admit=guard.admit if guard else None,
             authorize=guard.authorize if guard else None,
+            follow=(guard.stream_check,) if guard else (),
         )
         self.methods.add_service_alias(REFLECTION.full_name, REFLECTION_V1)
         server.add_handlers(Handlers(self.methods, host_of, clients=clients))
