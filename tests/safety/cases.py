@@ -38,8 +38,11 @@ SAMPLES = {
 }
 """What a valid request needs besides its names: a value by the name of a field, or of a message and its field."""
 
-OPTIONS = {"request_id": "request", "ttl": "3600s"}
+OPTIONS = {"durability": "DURABILITY_DISK", "request_id": "request", "ttl": "3600s"}
 """The fields that select another kind of write, as each Boolean field does."""
+
+LARGE, LARGE_FIELD = "large", b"\xfa\xff\x03\x80\x80\x05" + bytes(80 << 10)
+"""The option of a bulk write, and the unknown field that makes any request large enough for that."""
 
 
 @dataclass(frozen=True)
@@ -48,7 +51,7 @@ class Case:
 
     Attributes:
         place: the field of the request that has the tested name. In a repeated field, the second of three.
-        option: an optional field to set.
+        option: an optional field to set, or LARGE.
         is_alone: whether the other fields with names stay empty.
     """
 
@@ -79,9 +82,12 @@ class Case:
             if field.name == self.place or not self.is_alone:
                 items = [_fill_name(field, name) for name in names]
                 content[field.name] = items if field.is_repeated else items[1]
-        if self.option:
+        request = message_factory.GetMessageClass(descriptor)()
+        if self.option == LARGE:
+            request.MergeFromString(LARGE_FIELD)
+        elif self.option:
             content[self.option] = OPTIONS.get(self.option, True)
-        return json_format.ParseDict(content, message_factory.GetMessageClass(descriptor)())
+        return json_format.ParseDict(content, request)
 
 
 def _has_names(field):
@@ -123,6 +129,8 @@ def _list_cases(name):
         is_option = field.name in OPTIONS or field.type == field.TYPE_BOOL
         if is_option and field.name not in _fill_samples(request):
             yield Case(name, places[-1], field.name)
+    if "durability" in request.fields_by_name:
+        yield Case(name, places[-1], LARGE)
 
 
 CASES = [case for name in METHODS for case in _list_cases(name)]

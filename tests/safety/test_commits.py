@@ -3,16 +3,17 @@
 import asyncio
 import threading
 from contextlib import contextmanager
+from functools import partial
 from unittest.mock import patch
 
 import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.server.transport.batches import Batch
-from tests.safety.cases import CASES, METHODS, create_data
-from tests.safety.transports import SingleCalls, SmallCalls, connect, method_table, path_of
+from tests.safety.cases import CASES, LARGE, METHODS, create_data
+from tests.safety.transports import SingleCalls, SmallCalls, connect, fill_queue, method_table, path_of
 from tests.support.engines import use_engine
-from tests.support.nodes import config, until
+from tests.support.nodes import config, failing_disks, until
 from tests.support.processes import DEADLINE
 
 NOT_DURABLE = {
@@ -47,18 +48,20 @@ def hold_commits(storage):
         permits.release(len(begun) + 1)
 
 
-async def check_write(node, client, case, number):
-    async def send(request):
-        calls, path = method_table(node).calls, path_of(case.method)
-        before, task = calls[path], asyncio.create_task(client.call(case.method, request))
-        await until(lambda: calls[path] > before or task.done())
-        return task
+async def start_call(node, client, case, request):
+    calls, path = method_table(node).calls, path_of(case.method)
+    before, task = calls[path], asyncio.create_task(client.call(case.method, request))
+    await until(lambda: calls[path] > before or task.done())
+    return task
 
+
+async def check_write(node, client, case, number):
     async def expect_silence(commits, tasks, situation):
         await until(lambda: len(begun) == commits or any(task.done() for task in tasks))
         await client.wait_for_earlier_responses()
         assert [task.result() for task in tasks if task.done()] == [], f"{case} has responded {situation}"
 
+    send = partial(start_call, node, client, case)
     first, second = requests = case.build_request(number), case.build_request(number + 1)
     for request in requests:
         await create_data(node, request)
@@ -73,6 +76,13 @@ async def check_write(node, client, case, number):
         finish_commit()
         await expect_silence(2, tasks[-1:], "after a commit that had begun before the write")
     assert set(await asyncio.wait_for(asyncio.gather(*tasks), DEADLINE)) == {"OK"}, case
+    if case.method.client_streaming:
+        with hold_commits(node.storage) as (begun, finish_commit):
+            tasks = [asyncio.create_task(client.send_stream(path_of(case.method), fill_queue(*requests, None)))]
+            await expect_silence(1, tasks, "before the commit of its first request")
+            finish_commit()
+            await expect_silence(2, tasks, "before the commit of its last request")
+        assert await asyncio.wait_for(tasks[0], DEADLINE) == "OK", case
 
 
 async def test_no_write_is_acknowledged_while_its_commit_is_held_back(transport, tmp_path):
@@ -81,6 +91,23 @@ async def test_no_write_is_acknowledged_while_its_commit_is_held_back(transport,
         for number, case in enumerate(WRITES):
             if transport.can_carry(case.method):
                 await check_write(node, client, case, 2 * number)
+
+
+async def test_no_write_is_acknowledged_if_its_commit_fails(transport, tmp_path):
+    # Large writes would wait for each other, and a renewal takes effect without the disk.
+    cases = [case for case in WRITES if case.option != LARGE and case.name != "DiscoveryService.Register"]
+    requests = {case: case.build_request(number) for number, case in enumerate(cases)}
+    async with Node(config(data_dir=str(tmp_path))) as node, connect(transport, node) as client:
+        await node.wait_ready()
+        for request in requests.values():
+            await create_data(node, request)
+        await node.driver.wait_all_durable()
+        with failing_disks():
+            with hold_commits(node.storage):
+                carried = [case for case in cases if transport.can_carry(case.method)]
+                tasks = {case: await start_call(node, client, case, requests[case]) for case in carried}
+            await asyncio.wait(tasks.values(), timeout=DEADLINE)
+        assert [str(case) for case, task in tasks.items() if task.result() == "OK"] == []
 
 
 @pytest.mark.parametrize("kind", [SmallCalls, SingleCalls])

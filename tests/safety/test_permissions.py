@@ -7,6 +7,7 @@ from itertools import product
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.security.access import Data, Role, format_entry
 from tests.safety.cases import CASES, METHODS, NAME_FIELDS, OWN, SHARED, create_data
 from tests.safety.transports import SmallCalls, connect, method_table, path_of
@@ -96,6 +97,21 @@ async def test_a_call_needs_its_own_permission_and_changes_nothing_without_it(tr
             request, need = requests[case], find_need(case)
             for kind in ["least"] if need[0] is Role.ADMIN else ["least", "role", "admin"]:
                 assert await call(name_token(need, kind)) not in REJECTIONS, f"{case} with the {kind} token"
+
+
+async def test_a_read_of_all_names_omits_those_that_its_token_does_not_allow(transport, node):
+    async def sees_hidden_name(case, kind):
+        (request := case.build_request()).ClearField(case.place)
+        async with connect(transport, node, name_token(find_need(case), kind)) as client:
+            await asyncio.wait_for(client.call(case.method, request), DEADLINE)
+        return b"hidden" in client.received
+
+    # This name sorts before the permitted ones, so it would be in a stream's first response.
+    await create_data(node, discovery_pb2.DiscoveryServiceDeregisterRequest(service="hidden", address="::1", port=80))
+    reads = [case for case in CASES if case.place and find_need(case)[0] is Role.READ and not case.is_write]
+    listings = [case for case in reads if transport.can_carry(case.method) and await sees_hidden_name(case, "admin")]
+    assert {"KeyValueService.List", "CounterService.ListWindow", "DiscoveryService.List"} <= {c.name for c in listings}
+    assert [str(case) for case in listings if await sees_hidden_name(case, "least")] == []
 
 
 async def test_of_the_standard_services_only_health_needs_no_token(engine, tmp_path):
