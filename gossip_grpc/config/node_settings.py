@@ -60,6 +60,9 @@ PREFIX = "GOSSIP_"
 DEFAULTS_PREFIX = "DEFAULT_GOSSIP_"
 """For deployment tools, which cannot know a node's version: unknown settings with this prefix are ignored."""
 
+OPTIONAL_ENGINE = DEFAULTS_PREFIX + "OPTIONAL_ENGINE"
+"""The default of `client_engine`, if that engine is installed. Release 0.10.0 ignores this name, and so starts too."""
+
 OTHER_VARIABLES = (
     "GOSSIP_CONFIG",
     "GOSSIP_ADDRESS",
@@ -808,6 +811,8 @@ def load(
     arguments = drop_removed(arguments or {}, lambda _: "argument", retired)
     collected = _GivenValues(problems)
     values, sources, set_value = collected.values, collected.sources, collected.set_value
+    if parsing.unquote(text := environ.get(OPTIONAL_ENGINE, "")):
+        set_value("client_engine", f"environment {OPTIONAL_ENGINE}", text, SETTINGS["client_engine"].rule.check)
     for name, known in SETTINGS.items():
         if parsing.unquote(text := environ.get(variable := DEFAULTS_PREFIX + name.upper(), "")):
             set_value(name, f"environment {variable}", text, known.rule.check)

@@ -314,6 +314,17 @@ def test_every_release_accepts_the_variables_of_a_pod(tmp_path: Path, release: s
     subprocess.run(command, cwd=tmp_path, env=variables, check=True, timeout=120)
 
 
+@pytest.mark.parametrize(
+    ("given", "engine"), [(PRODUCTION, "grpcio"), ({"settings": {"client_engine": "nghttp2"}}, "nghttp2")]
+)
+def test_release_0_10_keeps_a_chosen_engine_but_needs_no_extra_for_the_production_values(tmp_path, given, engine):
+    releases.unpack(releases.RELEASES["0.10.0"], tmp_path, "gossip_grpc")
+    variables = {name: value for name, value in render_variables(given).items() if "ENGINE" in name}
+    command = [sys.executable, "-m", "gossip_grpc", "config", "print"]
+    printed = subprocess.check_output(command, cwd=tmp_path, env=variables, text=True, timeout=120)
+    assert re.search(rf"^client_engine +{engine} ", printed, re.MULTILINE)
+
+
 @pytest.mark.parametrize(("given", "engine"), [({}, "grpcio"), (PRODUCTION, "nghttp2")])
 def test_only_the_production_values_select_the_fast_engine(given: dict[str, Any], engine: str) -> None:
     assert node_settings.load(flags={}, environ=render_variables(given), file=None).config.client_engine == engine

@@ -52,9 +52,10 @@ async def test_without_the_extra_the_start_fails_with_the_command_that_installs_
         pass
 
 
-def test_without_the_extra_a_deployments_default_falls_back_with_a_warning(monkeypatch):
+@pytest.mark.parametrize("variable", ["DEFAULT_GOSSIP_CLIENT_ENGINE", "DEFAULT_GOSSIP_OPTIONAL_ENGINE"])
+def test_without_the_extra_a_deployments_default_falls_back_with_a_warning(monkeypatch, variable):
     monkeypatch.setitem(sys.modules, "ngh2", None)
-    environ = {"DEFAULT_GOSSIP_CLIENT_ENGINE": "nghttp2"}
+    environ = {variable: "nghttp2"}
     loaded = node_settings.load(flags={}, environ=environ, file=None)
     assert (loaded.config.client_engine, "the extra nghttp2 is missing" in str(loaded.warnings)) == ("grpcio", True)
     demanded = node_settings.load(flags={}, environ=environ | {"GOSSIP_CLIENT_ENGINE": "nghttp2"}, file=None)
