@@ -93,6 +93,6 @@ def test_the_go_recipes_and_the_tests_of_the_npm_package_pass(language, release,
             (package / "package.json").write_text('{"type": "module"}')  # or the package would import itself
             (package / "dist").symlink_to(ROOT / "clients/typescript/dist")
             [tests] = package.glob("test/client.test.*js")
-            # Only 0.10.0 reported a slow start as a gap, which crashed the programs of 0.9.0.
+            # Only 0.10.0 reported a gap after a slow start that missed no event, which crashed the programs of 0.9.0.
             tests.write_text(re.sub(r".*/started only after/.*", "", tests.read_text()))
             run_build(package, "node", "--expose-gc", tests)

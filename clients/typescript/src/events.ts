@@ -1,11 +1,13 @@
 // A subscription that continues at another node without repeating events.
-import { type CallOptions, createTimeoutError, findDeadline, follow } from "./calls.js";
+import { timestampMs } from "@bufbuild/protobuf/wkt";
+import { type CallOptions, createTimeoutError, findDeadline, follow, stream } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
-import { EventService, ResetCause, SubscriptionEventKind } from "./gen/gossip/v1/event_pb.js";
+import type { Dot } from "./gen/gossip/v1/common_pb.js";
+import { EventService, ResetCause, SubscriptionEventKind, SubscriptionStart } from "./gen/gossip/v1/event_pb.js";
 import { makeAbortable, startEarly } from "./iterators.js";
 import type { Link } from "./link.js";
-import { Sequences } from "./sequences.js";
+import { nameOrigin, Sequences } from "./sequences.js";
 import { decodeValue, type Value } from "./values.js";
 import { Changes } from "./waiting.js";
 import { Watchdog } from "./watchdog.js";
@@ -14,8 +16,10 @@ import { Watchdog } from "./watchdog.js";
 const MAX_ORIGINS = 10_000;
 
 const MAX_RECENT_EVENTS = 10_000;
-/** The milliseconds that a subscription may take to start, before a publisher goes ahead and a warning is logged. */
+/** The milliseconds that a subscription may take to start, before a publisher goes ahead and missed events are a gap. */
 const START_PERIOD = 1_000;
+/** The default of `event_retention`, in milliseconds. After a longer start, no node can tell whether events were missed. */
+const RETENTION = 60_000;
 
 export interface Event {
   topic: string;
@@ -76,12 +80,20 @@ export class Subscriptions {
       if (this.#starting.delete(start)) failure = error;
       this.#changes.notify();
     };
-    const onReady = () => {
+    const onReady = async (before: Dot[], signal: AbortSignal) => {
       const delay = Math.ceil(performance.now() - start.createdAt);
       endStart();
       options.onReady?.();
-      if (!isAwaited && delay >= START_PERIOD)
-        connection.settings.warn(`${name} has started after ${delay} ms, and lacks earlier events; await its ready()`);
+      if (isAwaited || delay < START_PERIOD) return;
+      // The margin is for the difference between the clocks.
+      const since = Date.now() - delay - START_PERIOD;
+      const isGap = delay > RETENTION || (await hasMissedEvent(connection, topics, since, before, signal));
+      if (signal.aborted) return;
+      if (isGap) onGap(`it has started only after ${delay} ms`);
+      else
+        connection.settings.warn(
+          `${name} has started after ${delay} ms, and could have missed events; await its ready()`,
+        );
     };
     async function* run(signal: AbortSignal) {
       try {
@@ -109,11 +121,39 @@ export class Subscriptions {
   }
 }
 
+/** Whether the node retains an event from after a time that precedes the subscription. True if the node does not say. */
+async function hasMissedEvent(
+  connection: Connection,
+  topics: string[],
+  since: number,
+  before: Dot[],
+  signal: AbortSignal,
+) {
+  const ends = new Map(before.map((dot) => [nameOrigin(dot), dot.sequence]));
+  const request = { topics, start: SubscriptionStart.RETAINED };
+  const options = { signal, timeout: connection.settings.timeout };
+  try {
+    for await (const { kind, event } of stream(connection, EventService.method.subscribe, [request], options)) {
+      if (kind === SubscriptionEventKind.CURRENT) return false;
+      if (!event?.dot || !event.publishTime || timestampMs(event.publishTime) < since) continue;
+      if (event.dot.sequence <= (ends.get(nameOrigin(event.dot)) ?? 0n)) return true;
+    }
+  } catch (error) {
+    if (!(error instanceof GossipError || signal.aborted)) throw error;
+  }
+  return true;
+}
+
+interface Receiver extends Required<Omit<SubscribeOptions, "onReady">> {
+  /** `before` has the last event of each origin that the subscription does not get. */
+  onReady: (before: Dot[], signal: AbortSignal) => Promise<void>;
+}
+
 async function* receiveEvents(
   connection: Connection,
   name: string,
   topics: string[],
-  options: Required<SubscribeOptions>,
+  options: Receiver,
 ): AsyncGenerator<Event> {
   const watchdog = new Watchdog();
   const position = new Sequences(MAX_ORIGINS);
@@ -153,7 +193,8 @@ async function* receiveEvents(
     for (const response of message.batch.length ? message.batch : [message]) {
       const { kind, event } = response;
       if (options.signal.aborted) return;
-      if (kind === SubscriptionEventKind.CURRENT && !resumeToken) options.onReady();
+      if (kind === SubscriptionEventKind.CURRENT && !resumeToken)
+        await options.onReady(response.before, options.signal);
       if (kind === SubscriptionEventKind.RESET && response.resetCause !== ResetCause.EVENTS_MAY_REPEAT)
         options.onGap(response.cause);
       resumeToken = response.resumeToken || resumeToken;

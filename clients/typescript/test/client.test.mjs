@@ -293,6 +293,29 @@ test("events from before the loop arrive, and a late start is logged, but is no 
   assert.equal((await next).value.payload, "first");
 });
 
+test("a late start is a gap only if it has missed an event", async (t) => {
+  await client.publish("quiet", "too old");
+  const { proxied, relays, server } = await connectThroughProxy(t);
+  const { port } = server.address();
+  server.close();
+  for (const relay of relays) relay.cut();
+  await sleep(1_100); // the old event must be beyond the margin for the clocks
+  const [gaps, events] = [[], []];
+  for (const topic of ["quiet", "missed"])
+    proxied
+      .subscribe(topic, { onGap: () => gaps.push(topic) })
+      .next()
+      .then(({ value }) => events.push(value.payload));
+  await client.publish("missed", "too early");
+  await sleep(1_100);
+  server.listen(port, "127.0.0.1");
+  await until(() => gaps.length);
+  await proxied.subscribe("other", { signal: t.signal }).ready();
+  for (const topic of ["quiet", "missed"]) await client.publish(topic, "live");
+  await until(() => events.length === 2);
+  assert.deepEqual({ gaps, events }, { gaps: ["missed"], events: ["live", "live"] });
+});
+
 test("concurrent calls share one listener on a signal", async () => {
   const { signal } = new AbortController();
   const calls = Array.from({ length: 12 }, () => client.update("listeners", () => "", { signal }));
