@@ -4,6 +4,9 @@ Such a node would end the listing early, without an error. So a token holds a po
 vector as the `required` writes. Every later page waits for them, as a read waits for a session. Each writer's entry is
 lowered to its last write of the listed data, because a node that crashes usually takes some other writes with it.
 
+If it takes some of the listed data too, no node can ever satisfy the token. A node that lacks only those last writes
+therefore continues, with a warning. A node that was out of sync at the first page may lack far more, and does not.
+
 Nodes up to 0.10.0 read all of a token's payload as the position. The vector therefore follows the position after a
 NUL, where it sorts before the next item, and a listing can move between releases during an upgrade.
 """
@@ -11,17 +14,21 @@ NUL, where it sorts before the next item, and a listing can move between release
 from __future__ import annotations
 
 import base64
+from contextlib import suppress
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_hexdigest
 
+from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Dot, Kind, Record
+from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.errors import BehindError, LocalError, LostError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.peers.driver import Driver
+from gossip_grpc.runtime.logs import LogRateLimiter, get_logger
 from gossip_grpc.server.session_waits import SessionWaits
 from gossip_grpc.wire import common
 
@@ -31,8 +38,14 @@ MAX_ORIGINS = 64
 MAX_SKIPPED_RECORDS = 4096
 """The records of other data that a first page examines, for all writers together. Any earlier ones are required."""
 
-CATCH_UP_TIMEOUT = 0.5
-"""Seconds for which a page waits for the required writes, before its client is sent to another node."""
+CATCH_UP_TIMEOUT, CATCH_UP_ATTEMPTS = 0.5, 4
+"""Seconds for which a page waits for the required writes, before its client is sent to another node. A node that was in
+sync repeats the wait, unless the writers have failed. A writer that sends nothing in all that time probably hangs."""
+
+MAX_LOST_WRITES = 1_000
+"""The most writes of failed members without which a listing continues."""
+
+LOG_PERIOD, MAX_LOGGED_WRITERS = 60.0, 20
 
 _CHECKSUM_LENGTH = 16
 
@@ -67,7 +80,7 @@ class PageStart(NamedTuple):
     Attributes:
         scope: names the listing. Its tokens are valid for no other.
         last: the previous page's last item; None for the first page.
-        required: the encoded writes that the listing requires; None until a page has recorded them.
+        required: the encoded writes that the listing requires, and the time; None until a page has recorded them.
     """
 
     scope: str
@@ -89,6 +102,9 @@ class PageTokens:
     def __init__(self, driver: Driver, sessions: SessionWaits) -> None:
         self._engine = driver.engine
         self._sessions = sessions
+        self._started_at = driver.now()
+        self._now = driver.now
+        self._limiter = LogRateLimiter(again=LOG_PERIOD, most=MAX_LOGGED_WRITERS)
 
     async def admit_token(self, scope: str, token: str) -> PageStart:
         """Decode a token, and wait as in `admit_position`.
@@ -117,11 +133,37 @@ class PageTokens:
             writes = common.decode_session(common_pb2.Session.FromString(encoded))
         except (ValueError, DecodeError):
             raise LocalError("page_token does not belong to this listing", field="page_token") from None
-        try:
-            await self._sessions.wait(Session(complete=writes.complete), CATCH_UP_TIMEOUT)
-        except (BehindError, LostError):  # clients would take these for errors about their own session
-            raise _incomplete_error("lacks writes that the node of the first page had") from None
-        return PageStart(scope, last, required)
+        has_all = await self._wait_for_writes(Session(complete=writes.complete), writes.clock / TICKS_PER_SECOND)
+        return PageStart(scope, last, required if has_all else None)
+
+    async def _wait_for_writes(self, writes: Session, first_page_time: float) -> bool:
+        """Return True once this node has the writes, or False if the listing continues without some."""
+        store, missing = self._engine.store, writes.complete
+        for _ in range(CATCH_UP_ATTEMPTS):
+            with suppress(BehindError, LostError):  # clients would take these for errors about their own session
+                await self._sessions.wait(writes, CATCH_UP_TIMEOUT)
+                return True
+            missing = writes.missing_from(store.coverage).complete
+            knows_writers = all(store.coverage.sequence(end.origin) for end in missing)
+            if not (knows_writers and self._was_in_sync(first_page_time)):
+                raise _incomplete_error("lacks writes that the node of the first page had")
+            if all(self._has_failed(end.origin) for end in missing):
+                break
+        if sum(end.sequence - store.coverage.sequence(end.origin) for end in missing) > MAX_LOST_WRITES:
+            raise _incomplete_error("lacks many writes that the node of the first page had")
+        for name in filter(self._limiter.should_log, (end.origin.node_id for end in missing)):
+            get_logger().warning("a listing continues without the last writes of a member", member=name)
+        return not missing
+
+    def _was_in_sync(self, unix_time: float) -> bool:
+        """Whether this node was running at that time, and was in sync then or is now."""
+        state, then = self._engine.sync_state, unix_time - self._engine.store.wall_offset
+        return self._started_at <= then and (state.is_in_sync or (state.has_synced and state.since >= then))
+
+    def _has_failed(self, origin: Origin) -> bool:
+        record = self._engine.store.members().get(origin.node_id)
+        is_alive = self._engine.view.membership.status(origin.node_id) is MemberState.ALIVE
+        return record is None or record.origin.generation > origin.generation or not is_alive
 
     def issue_token(self, start: PageStart, last: bytes, following: bytes, listed: ListedData | None) -> str:
         """Return the token for the page after the item `last`. `following` is the next item at this node."""
@@ -137,7 +179,8 @@ class PageTokens:
             needed = (
                 [self._lower_end(end, listed, MAX_SKIPPED_RECORDS // len(ends)) for end in ends] if listed else ends
             )
-            writes = common.encode_whole_session(Session(complete=tuple(end for end in needed if end.sequence)))
+            clock = round((self._now() + self._engine.store.wall_offset) * TICKS_PER_SECOND)
+            writes = common.encode_whole_session(Session(clock, (), tuple(end for end in needed if end.sequence)))
             required = base64.b64encode(writes.SerializeToString())
             is_partial = len(ends) < len(coverage.origins()) or coverage.archive.size > 0
             if is_partial and self._engine.sync_state.has_synced:

@@ -2,16 +2,22 @@
 
 from __future__ import annotations
 
+import asyncio
+from dataclasses import replace
+
 import grpc.aio
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from gossip_grpc import Node
+from gossip_grpc.core.liveness.sync_state import SyncStatus
+from gossip_grpc.core.members.directory import PeerDirectory
 from gossip_grpc.server import page_tokens
 from gossip_grpc.server.transport.listeners import CLIENT_SERVICES
 from gossip_grpc.wire.common import decode_page_token, encode_page_token
 from tests.cli.test_unsynced_node import without_seeds
-from tests.support.nodes import agree, cluster, config
+from tests.server import test_sessions
+from tests.support.nodes import agree, cluster, config, until
 from tests.support.processes import DEADLINE
 
 PAGED = {
@@ -118,6 +124,61 @@ async def test_a_listing_needs_the_writes_of_its_own_data_only(tmp_path, name) -
         await agree(b, c)  # services are listed only after a sync
         await read_page(b, name, unrelated, **fields)
         await assert_rejected(b, name, related, **fields)
+
+
+@pytest.fixture
+async def lagging(monkeypatch):
+    """Three nodes, and the token of a first page at node 0, whose last two writes have reached no other node."""
+    monkeypatch.setattr(PeerDirectory, "neighbours", lambda _: ())
+    async with test_sessions.cluster(3) as c:
+        await c.first.kv.put_many(dict.fromkeys("abc", "v"))
+        await test_sessions.compare(*c.nodes[:2])
+        await until(lambda: c.nodes[1].engine.store.registers.get("c"))
+        fetches = test_sessions.mute(c.nodes[1], monkeypatch)
+        await c.first.kv.put_many(dict.fromkeys("cd", "lost"))
+        yield c, (await read_page(c.nodes[0], KEYS)).next_page_token, fetches
+
+
+async def test_a_listing_waits_for_a_crash_to_show_and_then_continues_without_its_last_writes(
+    lagging, caplog, monkeypatch
+) -> None:
+    c, token, fetches = lagging
+    monkeypatch.setattr(page_tokens, "CATCH_UP_ATTEMPTS", 1_000)
+    reading = asyncio.create_task(read_page(c.nodes[1], KEYS, token))
+    await until(lambda: len(fetches) > 4 or reading.done())
+    assert not reading.done()
+    await test_sessions.kill(c, 0, seen_by=1)
+    second = await reading
+    assert "a listing continues without the last writes of a member" in caplog.text
+    fetches.clear()
+    third = await read_page(c.nodes[1], KEYS, second.next_page_token)
+    assert ([entry.key for entry in (*second.entries, *third.entries)], third.next_page_token) == (["b", "c"], "")
+    assert not fetches, "only one page waits"
+
+
+@pytest.mark.parametrize(("seconds", "continues"), [(0, True), (3600, False)])
+async def test_a_node_without_a_majority_continues_only_if_it_had_one_at_the_first_page(
+    lagging, monkeypatch, seconds, continues
+) -> None:
+    c, token, _ = lagging
+    await test_sessions.kill(c, 0, seen_by=1)
+    node = c.nodes[1]
+    state = replace(node.engine.sync_state, status=SyncStatus.MINORITY, since=node.driver.now() - seconds)
+    monkeypatch.setattr(type(node.engine), "sync_state", state)
+    await (read_page if continues else assert_rejected)(node, KEYS, token)
+
+
+async def test_a_listing_fails_without_many_writes_of_a_crashed_node(lagging, monkeypatch) -> None:
+    c, token, _ = lagging
+    monkeypatch.setattr(page_tokens, "MAX_LOST_WRITES", 1)
+    await test_sessions.kill(c, 0, seen_by=1)
+    await assert_rejected(c.nodes[1], KEYS, token)
+
+
+async def test_a_listing_does_not_wait_until_a_hung_writer_is_suspected(lagging, monkeypatch) -> None:
+    c, token, _ = lagging
+    monkeypatch.setattr(page_tokens, "CATCH_UP_ATTEMPTS", 1)
+    await read_page(c.nodes[1], KEYS, token)
 
 
 async def test_writes_before_the_examined_ones_are_required(node: Node, monkeypatch) -> None:

@@ -59,7 +59,7 @@ type KeyValueServiceClient interface {
 	// is a snapshot, so an atomic batch cannot change it halfway.
 	//
 	// A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
-	// UNAVAILABLE (reason NOT_READY), as in every paged listing.
+	// UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
 	List(ctx context.Context, in *KeyValueServiceListRequest, opts ...grpc.CallOption) (*KeyValueServiceListResponse, error)
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
 	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
@@ -225,7 +225,7 @@ type KeyValueServiceServer interface {
 	// is a snapshot, so an atomic batch cannot change it halfway.
 	//
 	// A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
-	// UNAVAILABLE (reason NOT_READY), as in every paged listing.
+	// UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
 	List(context.Context, *KeyValueServiceListRequest) (*KeyValueServiceListResponse, error)
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
 	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a

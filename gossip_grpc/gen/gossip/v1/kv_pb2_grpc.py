@@ -129,7 +129,7 @@ class KeyValueServiceServicer(object):
         is a snapshot, so an atomic batch cannot change it halfway.
 
         A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
-        UNAVAILABLE (reason NOT_READY), as in every paged listing.
+        UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -65,7 +65,7 @@ class KeyValueServiceStub:
     is a snapshot, so an atomic batch cannot change it halfway.
 
     A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
-    UNAVAILABLE (reason NOT_READY), as in every paged listing.
+    UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
     """
 
     PutMany: grpc.StreamUnaryMultiCallable[
@@ -167,7 +167,7 @@ class KeyValueServiceAsyncStub:
     is a snapshot, so an atomic batch cannot change it halfway.
 
     A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
-    UNAVAILABLE (reason NOT_READY), as in every paged listing.
+    UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
     """
 
     PutMany: grpc.aio.StreamUnaryMultiCallable[
@@ -277,7 +277,7 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         is a snapshot, so an atomic batch cannot change it halfway.
 
         A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
-        UNAVAILABLE (reason NOT_READY), as in every paged listing.
+        UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
         """
 
     @abc.abstractmethod
