@@ -14,7 +14,6 @@ import stat
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
-from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
@@ -307,7 +306,7 @@ def _file_states(source: Loader[object]) -> list[tuple[int, ...]]:
     for path in source.files:
         try:
             entry = os.stat(path)  # noqa: PTH116  avoids creating a Path on every poll
-            contents = _hash_file(path, entry.st_ino, entry.st_ctime_ns) if stat.S_ISREG(entry.st_mode) else 0
+            contents = _hash_file(path) if stat.S_ISREG(entry.st_mode) else 0
         except OSError:
             found.append(())
         else:
@@ -315,9 +314,8 @@ def _file_states(source: Loader[object]) -> list[tuple[int, ...]]:
     return found
 
 
-@lru_cache(maxsize=256)
-def _hash_file(path: str, _inode: int, _changed_at: int) -> int:
-    """Hash a file once per change. A copy can keep the size and date, and a `chown` alone must cause no reload."""
+def _hash_file(path: str) -> int:
+    """Hash a file's contents. A copy can keep the size and date, and on Windows `st_ctime` does not change either."""
     with Path(path).open("rb") as file:
         digest = hashlib.file_digest(file, "sha256").digest()
         file.seek(0)  # on macOS, /dev/stdin shares its offset with the next reader

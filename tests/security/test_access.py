@@ -116,15 +116,14 @@ def guard(path: Path) -> AccessGuard:
 
 
 @pytest.mark.skipif(os.name == "nt", reason="Windows reports no time of change")
-def test_a_changed_file_is_reloaded_even_if_it_keeps_its_size_and_date(file: Path) -> None:
+def test_a_changed_file_is_reloaded_even_if_it_keeps_its_size_and_date(file: Path, monkeypatch) -> None:
     watched, before, old = ReloadingValue(AccessFile(str(file))), file.stat(), TOKENS[Role.ADMIN]
-    time.sleep(0.05)  # longer than a tick of the file system's clock
     file.chmod(before.st_mode)  # as a kubelet does periodically
     assert not watched.refresh()
-    time.sleep(0.05)
     file.write_bytes(file.read_bytes().replace(token_hash(old).encode(), token_hash("new").encode()))
-    os.utime(file, ns=(before.st_atime_ns, before.st_mtime_ns))  # as `cp -p` does with reproducible builds
-    assert watched.refresh()
+    with monkeypatch.context() as patch:  # as on Windows, after `copy` from a reproducible build
+        patch.setattr(os, "stat", lambda *_, **__: before)
+        assert watched.refresh()
     assert watched.current.find_rights(old, ()) is None
 
 
