@@ -57,6 +57,9 @@ import java.util.stream.Stream;
  * returns after the timeout, and the stream keeps trying; see {@link ResumingStream#awaitReady()}.
  */
 public final class GossipClient implements AutoCloseable {
+  private static final String CLOSED_BY_VIEW = "the client is closed, because a view from withReceipt or withTimeout was closed;"
+      + " close the client itself, and build it with outliveViews() to keep it open here";
+
   private final Connection connection;
   private final Calls calls;
   private final Set<RegisteredInstance> registrations; // the open ones
@@ -64,15 +67,18 @@ public final class GossipClient implements AutoCloseable {
   private final Duration timeout;
   private final UpdateQueues updates;
   private final Receipt receipt; // null except in a view
-  private final boolean isView;
+  private final GossipClient owner; // this client, or the one that it is a view of
+  private final boolean outlivesViews;
+  private volatile boolean isUsed;
 
-  private GossipClient(Settings settings, String zone, Duration timeout) {
+  private GossipClient(Settings settings, String zone, Duration timeout, boolean outlivesViews) {
     connection = new Connection(settings);
     calls = new Calls(connection, settings.addresses().size() > 1);
     updates = new UpdateQueues(connection.waits.executor);
     registrations = ConcurrentHashMap.newKeySet();
     receipt = null;
-    isView = false;
+    owner = this;
+    this.outlivesViews = outlivesViews;
     this.zone = zone;
     this.timeout = timeout;
   }
@@ -85,7 +91,8 @@ public final class GossipClient implements AutoCloseable {
     zone = viewed.zone;
     this.timeout = timeout;
     this.receipt = receipt;
-    isView = true;
+    owner = viewed.owner;
+    outlivesViews = viewed.outlivesViews;
   }
 
   /** Creates a client from the environment; see {@link Builder#environment}. */
@@ -98,14 +105,15 @@ public final class GossipClient implements AutoCloseable {
     return new Builder();
   }
 
-  /** Returns a view of this client with another timeout. Closing either closes both. */
+  /** Returns a view of this client with another timeout. Closing either closes both, except with {@link Builder#outliveViews}. */
   public GossipClient withTimeout(Duration timeout) {
     return new GossipClient(this, checkTimeout(timeout), receipt);
   }
 
   /**
    * Returns a view of this client that adds its writes to a receipt. Its calls see the receipt's writes at any node, and its
-   * {@link #waitForCopies} waits for those writes. The same holds for stubs on its channel. Closing either closes both.
+   * {@link #waitForCopies} waits for those writes. The same holds for stubs on its channel. Closing either closes both, except with
+   * {@link Builder#outliveViews}.
    */
   public GossipClient withReceipt(Receipt receipt) {
     return new GossipClient(this, timeout, Objects.requireNonNull(receipt, "receipt"));
@@ -345,10 +353,18 @@ public final class GossipClient implements AutoCloseable {
     return start(new Subscription(connection, topics, onEvent, onGap));
   }
 
-  /** Ends all calls, streams and registrations. */
+  /** Ends all calls, streams and registrations of the client and its views. With {@link Builder#outliveViews}, a view ends nothing. */
   @Override
   public void close() {
-    connection.close(isView ? "the client is closed, because a view from withReceipt or withTimeout was closed" : "the client is closed");
+    if (owner == this) {
+      isUsed = false; // so that its views may still be closed without a warning
+      connection.close("the client is closed");
+    } else if (!outlivesViews) { // a program may have kept nothing but the view
+      if (owner.isUsed) {
+        Connection.LOG.log(WARNING, CLOSED_BY_VIEW);
+      }
+      connection.close(CLOSED_BY_VIEW);
+    }
   }
 
   static String readText(Entry entry) {
@@ -379,6 +395,7 @@ public final class GossipClient implements AutoCloseable {
 
   /** A gRPC server's handler passes its own deadline on. */
   private Deadline deadline() {
+    isUsed = true;
     Deadline inherited = Context.current().getDeadline();
     return inherited == null ? Times.after(timeout) : inherited.minimum(Times.after(timeout));
   }
@@ -423,6 +440,7 @@ public final class GossipClient implements AutoCloseable {
     private String zone = "";
     private String name = "java@" + System.getenv().getOrDefault("HOSTNAME", "pid-" + ProcessHandle.current().pid());
     private Duration timeout = Duration.ofSeconds(10);
+    private boolean outlivesViews;
 
     private Builder() {}
 
@@ -509,10 +527,17 @@ public final class GossipClient implements AutoCloseable {
       return this;
     }
 
+    /** Keeps the client open when one of its views is closed, as by try-with-resources or by a framework at the end of a request. */
+    public Builder outliveViews() {
+      outlivesViews = true;
+      return this;
+    }
+
     /** Creates the client. It connects in the background, so this succeeds even if no node is running. */
     public GossipClient build() {
       String authority = serverName != null ? serverName : ca != null ? "gossip-grpc" : "";
-      return new GossipClient(new Settings(addresses, usesTls, ca, certificate, key, authority, token, tokenFile, name), zone, timeout);
+      var settings = new Settings(addresses, usesTls, ca, certificate, key, authority, token, tokenFile, name);
+      return new GossipClient(settings, zone, timeout, outlivesViews);
     }
 
     /** {@code docker run --env-file} passes on the quotes in its file. */

@@ -41,6 +41,7 @@ import java.util.concurrent.TimeoutException;
 import java.util.function.Consumer;
 import java.util.function.Function;
 import java.util.function.IntFunction;
+import java.util.logging.Logger;
 import java.util.stream.Stream;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -158,6 +159,33 @@ class GossipClientTest {
   void aCallSaysThatAViewHasClosedItsClient() {
     client.withReceipt(new Receipt()).close();
     assertTrue(assertThrows(GossipException.class, () -> client.get("key")).getMessage().contains("a view"));
+  }
+
+  @Test
+  void aClientCanOutliveItsViews() throws Exception {
+    client.close();
+    client = GossipClient.builder().addresses("127.0.0.1:" + node.getPort()).outliveViews().build();
+    client.withTimeout(Duration.ofSeconds(1)).withReceipt(new Receipt()).close();
+    var deleted = begin(client -> client.delete("key"));
+    calls.poll(10, TimeUnit.SECONDS).respond(KeyValueServiceDeleteResponse.newBuilder().setFound(true).build());
+    assertTrue(deleted.get());
+  }
+
+  @Test
+  void aViewWarnsOnlyIfItClosesAClientThatIsUsedDirectly() throws Exception {
+    var warnings = new LinkedBlockingQueue<String>();
+    var logger = Logger.getLogger(Connection.LOG.getName());
+    logger.setFilter(record -> !record.getMessage().contains("a view") || warnings.add(record.getMessage()));
+    try {
+      GossipClient.builder().addresses("127.0.0.1:" + node.getPort()).build().withTimeout(Duration.ofSeconds(1)).close();
+      assertEquals(0, warnings.size());
+      var unused = begin(client -> client.delete("key"));
+      calls.take();
+      client.withReceipt(new Receipt()).close();
+      assertEquals(1, warnings.size());
+    } finally {
+      logger.setFilter(null);
+    }
   }
 
   @Test
