@@ -167,7 +167,8 @@ async def test_a_cluster_is_stopped_gets_tls_and_is_monitored_as_the_guides_say(
 
     one.path(CONFIG).write_text(secured[0])
     await one.run(f"export GOSSIP_CLUSTER_KEY_FILE={KEY}")
-    await follow(one, "monitoring.md", "Prometheus and Grafana")
+    for _ in range(2):  # an operator may repeat the recipe
+        await follow(one, "monitoring.md", "Prometheus and Grafana")
     await wait_for_members(one, {1: "alive", 2: "alive"})
     await wait_for_output(one, "gossip-grpc kv list", "flags/b")
     by_prefix, by_value = read_sessions("sizing.md", "Finding the keys that use the memory")[0].splitlines(
