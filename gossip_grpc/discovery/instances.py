@@ -193,7 +193,7 @@ def takes_over(store: Store, new: Record, lost: Record) -> bool:
     if f"/{_HOLDER_MARK}" in new.slot or is_foreign(store, new) != is_foreign(store, lost):
         return False
     pair = describe_records(store, [new, lost])
-    return len(pair) < 2 or merge.takes_over(*pair)
+    return len(pair) < 2 or (merge.takes_over(*pair) and not merge.defers_to(*pair))
 
 
 def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
@@ -204,6 +204,8 @@ def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[Nod
             is_draining=stored.health == DRAINING,
             is_checked=stored.stored_is_checked,
             is_attended=not stored.stored_is_unattended and record.origin.node_id not in store.leases.down,
+            is_healthy=stored.health == HEALTHY,
+            is_unverified=stored.health == UNHEALTHY and stored.cause_code == UNVERIFIED,
         )
         for record in records
         if instance_of(store, record) is not None

@@ -10,6 +10,9 @@ its *holders*, the registrations for which it stands. A record is a *leftover* i
 | is *unattended*: its node is down, or has restarted and awaits the holders | once an attended record takes over |
 
 Of the other records, one that is not draining wins, as among the holders at one node.
+
+An instance that moves keeps its health. If the new node had not heard of that health yet, its record awaits a first
+check, and hides no healthy record until then.
 """
 
 from __future__ import annotations
@@ -39,6 +42,8 @@ class NodeRecord(NamedTuple):
     is_draining: bool
     is_checked: bool
     is_attended: bool
+    is_healthy: bool = False
+    is_unverified: bool = False
 
     @property
     def version(self) -> tuple[int, str]:
@@ -59,10 +64,16 @@ def list_holders(holders: Collection[int]) -> list[int]:
 
 def merge_records(records: Collection[NodeRecord]) -> NodeRecord:
     """Return the record that defines an instance. Its health comes from a check, if any holder has one."""
+    records = [one for one in records if not any(defers_to(one, other) for other in records)]
     return max(
         (one for one in records if not is_leftover(one, records)),
         key=lambda one: (not one.is_draining, one.is_attended, one.is_checked, one.version),
     )
+
+
+def defers_to(one: NodeRecord, other: NodeRecord) -> bool:
+    """Whether a record awaits its first check, while an older one has passed its own."""
+    return one.is_unverified and other.is_healthy and other.is_checked and other.version < one.version
 
 
 def is_leftover(one: NodeRecord, records: Collection[NodeRecord]) -> bool:

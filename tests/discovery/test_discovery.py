@@ -220,8 +220,7 @@ async def test_an_instance_stays_listed_while_it_fails_over_from_a_stopping_node
             await asyncio.gather(*(node.wait_ready() for node in (a, b, c)))
             client = AsyncClient([b.client_address, a.client_address], shuffle=False)
             async with client, client.register("web", port, check="http:///"):
-                for node in (a, c):  # a record that arrives after its node has left gets no grace period
-                    await seen(node, "web", lambda found: [one.health for one in found] == ["healthy"])
+                await seen(c, "web", lambda found: [one.health for one in found] == ["healthy"])
                 told: list[list[str]] = []
 
                 async def follow() -> None:

@@ -4,6 +4,7 @@ import asyncio
 import itertools
 import re
 from contextlib import AsyncExitStack, aclosing
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -14,6 +15,7 @@ from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.discovery import instances, merge, registrations
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from tests.core.crdt.test_leases import A, B, C, lease, store_of
 from tests.support.callers import Caller
 from tests.support.nodes import agree, blocking_cluster, cluster, config, read_into, servicers, until, wait_until
 from tests.support.timing import shorten
@@ -51,6 +53,25 @@ def test_every_combination_of_records_has_a_winner_that_does_not_depend_on_their
             for clock, kind in enumerate(chosen)
         ]
         assert merge.merge_records(records) == merge.merge_records(records[::-1])
+
+
+@pytest.mark.parametrize("has_left", [False, True])
+def test_a_moved_instance_stays_healthy_until_the_first_check_at_a_node_that_had_not_heard_of_it(has_left):
+    store = store_of(A, B, C)
+    store.leases.grace.takes_over = partial(instances.takes_over, store)
+
+    def write(origin, sequence, **health):
+        stored = discovery_pb2.Instance(
+            service="web", address=REMOTE, port=80, stored_is_checked=True, stored_holders=[7], **health
+        )
+        key = instances.key_of(stored, origin.node_id)
+        store.merge([lease(key, instances.encode_instance(stored), origin, sequence, node_bound=True)], 0.0)
+        return [one.health for _, one in instances.iter_instances(store)]
+
+    write(B, 2, health=instances.HEALTHY)
+    store.leases.set_down("b", 0.0, down=has_left, lately=True)
+    assert write(C, 3, health=instances.UNHEALTHY, cause_code=instances.UNVERIFIED) == [instances.HEALTHY]
+    assert write(C, 4, health=instances.UNHEALTHY, cause="connection refused") == [instances.UNHEALTHY]
 
 
 def test_a_record_lists_a_bounded_number_of_holders():

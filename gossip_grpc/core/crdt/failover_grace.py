@@ -2,6 +2,7 @@
 
 All instances of a node share a short period. That period is longer for many instances, and restarts whenever one of
 them is registered again. An instance on another machine has probably survived the node, and has a longer minimum.
+Under overload, clients take longer to fail over, so every period ends later.
 
 An instance's grace ends as soon as it is registered again. Otherwise the old record would bring the instance back if it
 stopped soon afterwards.
@@ -36,11 +37,13 @@ class FailoverGrace:
     Attributes:
         minimum_of: returns the minimum grace of an instance's record in seconds. The core cannot decode instances.
         takes_over: whether a new registration of an instance ends the grace of its record at a lost node.
+        measure_overload: returns the seconds that a call may currently take because of overload.
     """
 
     def __init__(self) -> None:
         self.minimum_of: Callable[[Record], float] = lambda _: 0.0
         self.takes_over: Callable[[Record, Record], bool] = lambda _new, _lost: True
+        self.measure_overload: Callable[[], float] = lambda: 0.0
         self._periods: dict[str, _GracePeriod] = {}  # by node ID
 
     def covers(self, record: Record) -> bool:
@@ -50,9 +53,14 @@ class FailoverGrace:
 
     def deadline(self) -> float:
         """Return the time at which `expire_periods` is next due."""
-        return min(period.deadline for period in self._periods.values()) if self._periods else inf
+        return min(period.deadline for period in self._periods.values()) + self._delay() if self._periods else inf
 
-    def start_period(self, node_id: str, lost: Origin | None, instances: Iterable[Record], now: float) -> None:
+    def _delay(self) -> float:
+        return min(self.measure_overload(), MAX_FAILOVER_GRACE)
+
+    def start_period(
+        self, node_id: str, lost: Origin | None, instances: Iterable[Record], now: float, *, is_down: bool
+    ) -> None:
         """Start the period for a node's visible instances, because its generation `lost` has ended."""
         previous = self._periods.pop(node_id, _GracePeriod(now, {})).minimum_ends
         ends = {
@@ -60,8 +68,8 @@ class FailoverGrace:
             record.slot: now + self.minimum_of(record) if record.origin == lost else previous.get(record.slot, now)
             for record in instances
         }
-        if ends:
-            self._periods[node_id] = _GracePeriod(now + _shared_period(len(ends)), ends)
+        if ends or is_down:  # for `on_late_arrival`
+            self._periods[node_id] = _GracePeriod(now + _shared_period(max(len(ends), 1)), ends)
 
     def on_late_arrival(self, instance: Record, now: float) -> None:
         """Include an instance whose record has arrived during the period of its node."""
@@ -82,7 +90,8 @@ class FailoverGrace:
 
     def expire_periods(self, now: float) -> list[str]:
         """End the grace of the instances that are due, and return the IDs of their nodes."""
-        due = [node_id for node_id, period in self._periods.items() if period.deadline <= now]
+        delay = self._delay() if self._periods else 0.0
+        due = [node_id for node_id, period in self._periods.items() if period.deadline + delay <= now]
         for node_id in due:
             ends = {key: end for key, end in self._periods.pop(node_id).minimum_ends.items() if end > now}
             if ends:

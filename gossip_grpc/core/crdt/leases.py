@@ -250,7 +250,7 @@ class Leases:
             self.down.add(node_id)
             if lately:
                 member = self._members.get(node_id)
-                self._start_grace(node_id, None if member is None else member.origin, now)
+                self._start_grace(node_id, None if member is None else member.origin, now, is_down=True)
         else:
             self.down.discard(node_id)
         self._refresh_node(node_id, now)
@@ -267,14 +267,14 @@ class Leases:
             self._start_grace(node_id, old_origin, now)
         self._refresh_node(node_id, now)
 
-    def _start_grace(self, node_id: str, lost: Origin | None, now: float) -> None:
+    def _start_grace(self, node_id: str, lost: Origin | None, now: float, *, is_down: bool = False) -> None:
         """Start the grace period for a node's visible service instances, except those that have already moved."""
         waiting = [
             record
             for key, record in self._bound.get(node_id, {}).items()
             if is_instance(key) and self._states[key] is _SHOWN and not self._has_moved(record)
         ]
-        self.grace.start_period(node_id, lost, waiting, now)
+        self.grace.start_period(node_id, lost, waiting, now, is_down=is_down)
 
     def _has_moved(self, instance: Record) -> bool:
         """Whether an instance has a newer, visible registration at another node."""

@@ -14,6 +14,7 @@ from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Rec
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.store import Store
+from tests.core.conditions.scenarios import play
 from tests.core.crdt.shadow import Shadow
 from tests.core.replica.test_store import DAY, aging, check, graves, pull, put, value
 from tests.support.samples import A, B, C, lease, member, register
@@ -324,6 +325,25 @@ def test_service_instances_have_a_grace_period_after_their_node_changes_generati
     store.expire(1.0 + FAILOVER_GRACE)
     assert (list(store.registers.keys.after()), state(store, "\0web")) == ([], AGES)
     check(store)
+
+
+def test_the_only_instance_of_a_node_has_a_grace_period_even_if_it_arrives_after_the_leave() -> None:
+    store = store_of(A, B)
+    store.leases.set_down("b", 0.0, down=True, lately=True)
+    store.merge([lease("\0web", "v", B, 2, node_bound=True)], 0.5)
+    assert (visible_at(store, 0.9), visible_at(store, FAILOVER_GRACE)) == (["web"], [])
+
+
+def test_the_grace_period_is_longer_at_an_overloaded_node() -> None:
+    world = play("cluster 2", 1.0)
+    engine, now = world.hosts["n1"].engine, world.hosts["n1"].store.now
+    store = engine.store
+    store.merge([lease("\0web", "v", store.members()["n2"].origin, 99, node_bound=True)], now)
+    store.leases.set_down("n2", now, down=True, lately=True)
+    for _ in range(2):
+        engine.failure_detection.health.lag.record_lag(0.1, now)
+    assert (visible_at(store, now + 3.0), store.leases.deadline()) == (["web"], pytest.approx(now + 3.4))
+    assert visible_at(store, store.leases.deadline()) == []
 
 
 def test_the_grace_period_grows_with_the_instances_and_restarts_as_they_fail_over() -> None:
