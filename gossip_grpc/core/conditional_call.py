@@ -197,10 +197,10 @@ class ConditionalCall:
             yield from self._wait_for_decision(decision)
         finally:
             self.engine.conditions.groups.remove_call(decision)
+        if not decision.is_strict:
+            self.engine.conditions.unsaved.add_records(decision.records)
         if decision.conflict is None and (self.wants_disk or decision.is_strict):
             yield from self.commit_write()
-        else:
-            self.engine.conditions.unsaved.add_records(decision.records)
         retries = count()
         while not (decision.is_strict or decision.is_conflict):
             yield Input(partial(self.engine.confirm_decision, decision))

@@ -1,7 +1,7 @@
 """Conditional writes on real nodes: the checks, the forwarding to the deciding member, and its handover."""
 
 import asyncio
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 
 import pytest
 
@@ -180,6 +180,28 @@ async def test_a_full_disk_loses_no_write_that_was_acknowledged_from_memory(tmp_
                 await worker.kv.create("login", "bob")
         await agree(full, worker)
         assert (await worker.kv.get("login")).value == "ann"
+
+
+async def test_a_full_disk_applies_no_part_of_a_batch(tmp_path):
+    async def transfer(node, source, target):
+        old = {key: await node.kv.get(key) for key in (source, target)}
+        new = {source: str(int(old[source].value) - 1), target: str(int(old[target].value) + 1)}
+        await node.kv.apply(conditions=old, put=new)
+
+    async with Node(config("full", data_dir=str(tmp_path))) as full, Node(config("worker", full)) as worker:
+        await agree(full, worker)
+        await full.kv.put_many(dict.fromkeys("abc", "10"))
+        await agree(full, worker)
+        with failing_disks():
+            with pytest.raises(GossipError) as caught:
+                await transfer(full, "a", "b")
+            assert caught.value.may_have_taken_effect
+            worker.running.engine.conditions.handover.list_missing_writes = list  # as after the handover's timeout
+            with suppress(ConditionFailedError):
+                await transfer(worker, "b", "c")
+            await transfer(worker, "b", "c")
+        await agree(full, worker)
+        assert sum([int((await worker.kv.get(key)).value) for key in "abc"]) == 30
 
 
 async def test_a_write_that_a_member_without_a_disk_decides_is_on_the_disk_of_the_called_node(tmp_path):

@@ -1,7 +1,8 @@
-"""The conditional writes that a deciding member has acknowledged from memory, until its disk or its successor has them.
+"""The conditional writes that a deciding member has only in memory, until its disk or its successor has them.
 
-A peer normally gets a write only after its commit. If the disk fails first, a successor would overwrite the write. So
-the member pushes such writes to its successor, and passes the role on once that push is acknowledged.
+A peer normally gets a write only after its commit. If the disk fails first, a successor would decide without the write,
+which then arrives after the repair, and takes effect only for the keys that have not changed since. So the member
+pushes such writes to its successor, and passes the role on once that push is acknowledged.
 """
 
 from __future__ import annotations
@@ -33,7 +34,7 @@ class UnsavedWrites:
         self._pushed: list[Record] = []
 
     def add_records(self, records: list[Record]) -> None:
-        """Remember a write that is acknowledged without a commit."""
+        """Remember a write that is not committed yet."""
         for record in records:
             self._records.pop(record.slot, None)
             self._records[record.slot] = record

@@ -60,11 +60,23 @@ def test_a_member_with_a_wrong_clock_passes_the_role_on_instead_of_expiring_a_ke
 
 
 def test_a_member_with_a_failing_disk_passes_the_role_on_and_its_successor_warns_of_the_gap():
-    calls = "at 2s update n1 list; at 3s update n2 list; at 15s update n2 list"
+    calls = "at 2s n1 put unsaved 1; at 3s update n2 list; at 15s update n2 list"
     world = play(f"cluster 3; {DISKS}; at 1s disk n1 failing; {calls}; at 16s disk n1 2ms", 2.5)
-    assert finish(world, 25.0) == [Reason.OUTCOME_UNKNOWN, Reason.MEMBER_UNREACHABLE, ACKNOWLEDGED]
+    assert finish(world, 25.0) == [Reason.MEMBER_UNREACHABLE, ACKNOWLEDGED]
     assert INCOMPLETE_EVENT in list_warnings(world)
     assert world.hosts["n2"].engine.conditions.handover.last_timeout[1] == "n1"
+
+
+@pytest.mark.parametrize("has_new_record", [False, True], ids=["at the next call", "with a new member record"])
+def test_a_write_with_an_unknown_outcome_reaches_the_successor_of_a_member_with_a_failing_disk(has_new_record):
+    calls = "at 2s update n1 list; at 4s update n2 list; at 16s disk n1 2ms"
+    world = play(f"cluster 3; {DISKS}; at 1s disk n1 failing; {calls}", 3.0)
+    if has_new_record:
+        host = world.hosts["n1"]
+        host.engine.lifecycle.announce_again(host.monotonic_time(world.now))  # as after an accusation
+        world.pump(host)
+    assert finish(world, 25.0) == [Reason.OUTCOME_UNKNOWN, ACKNOWLEDGED]
+    assert world.hosts["n3"].store.registers.get("list").content == "t0 t1"
 
 
 @pytest.mark.parametrize("caller", ["n1", "n2"])
