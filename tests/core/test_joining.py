@@ -14,7 +14,7 @@ from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.messages import Call, PullReply
 from gossip_grpc.core.model.records import Member, Origin
-from gossip_grpc.core.node.joining import JoinTracker
+from gossip_grpc.core.node.joining import MAX_SEED_WAIT, JoinTracker
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.actions import Simulation
@@ -157,3 +157,47 @@ def test_two_newcomers_in_a_chain_wait_for_the_seed_at_its_end(paused_at: str) -
     assert [(host.engine and host.engine.ready, host.store.live_count) for host in world.hosts.values()] == [
         (True, 100)
     ] * 3
+
+
+def start_beside_a_node_that_gave_up(faults: str) -> Simulation:
+    """Only n1 has the data. n2 cannot reach it and has given up, and n3 starts empty at 20 s."""
+    schedule = f"""
+        cluster 3 preload=100 bootstrap=10s
+        at 1s crash n2; at 1s crash n3; at 1s cut n1 | n2; at 2s restart n2; at 20s restart n3
+        {faults}
+    """
+    world = Simulation(parse(schedule.replace(";", "\n")), 1)
+    world.run_until(19.0)
+    assert list_statuses(world, "n2") == ["GAVE_UP"]
+    return world
+
+
+def list_statuses(world: Simulation, *names: str) -> list[str]:
+    return [engine.sync_state.status for name in names if (engine := world.hosts[name].engine)]
+
+
+@pytest.mark.parametrize("fault", ["at 19.5s pause n1; at 22s resume n1", "at 19.5s link n1 n3 latency=900ms"])
+def test_a_node_that_gave_up_does_not_stand_in_for_a_slow_seed(fault: str) -> None:
+    world = start_beside_a_node_that_gave_up(fault)
+    while list_statuses(world, "n2", "n3") != ["IN_SYNC"] * 2:
+        assert world.now < 60
+        world.run_until(world.now + 0.01)
+        for host in (world.hosts["n2"], world.hosts["n3"]):
+            assert not (host.engine and host.engine.sync_state.has_synced) or host.store.live_count == 100
+
+
+@pytest.mark.parametrize(("fault", "seconds"), [("crash n1", 1.0), ("cut n1 | n3", MAX_SEED_WAIT + 1.0)])
+def test_a_node_that_gave_up_is_enough_if_the_other_seeds_are_down(fault: str, seconds: float) -> None:
+    world = start_beside_a_node_that_gave_up(f"at 19.5s {fault}")
+    world.run_until(20.0 + seconds)
+    assert list_statuses(world, "n3") == ["IN_SYNC"]
+
+
+def test_a_push_from_a_node_that_gave_up_does_not_complete_the_join_of_its_seed() -> None:
+    schedule = "cluster 2 preload=100; at 1s crash n2; at 2s join n3 via n2; at 19s pause n1; at 20s restart n2"
+    world = Simulation(parse(f"{schedule}; at 22.9s resume n1".replace(";", "\n")), 1)
+    world.run_until(22.8)
+    assert "n3" in world.hosts["n2"].store.members()
+    assert list_statuses(world, "n2", "n3") == ["SYNCING", "GAVE_UP"]
+    world.run_until(30.0)
+    assert (list_statuses(world, "n2", "n3"), world.hosts["n3"].store.live_count) == (["IN_SYNC"] * 2, 100)

@@ -98,17 +98,17 @@ async def test_a_watch_of_a_syncing_node_ends_when_the_node_stops() -> None:
             await reading
 
 
-async def test_the_current_marker_reports_a_failed_join_and_a_later_sync_event_follows_the_data(tmp_path) -> None:
-    async with Node(config("seed", data_dir=str(tmp_path))) as earlier_run:
-        await earlier_run.kv.put_many({f"flag/{number}": "on" for number in range(500)})
+async def test_the_current_marker_reports_a_failed_join_and_a_later_sync_event_follows_the_data() -> None:
     async with (
+        Node(config("holder", gossip_interval=0.05)) as holder,
         without_seed(bootstrap_window=0.1) as (node, seed),
         aclosing(node.kv.watch("flag/", report_sync=True)) as stream,
     ):
+        await holder.kv.put_many({f"flag/{number}": "on" for number in range(500)})
         current = (await read_until(stream, lambda event: event.kind == "current"))[-1]
         assert (current.sync.status, current.sync.has_synced) == (SyncStatus.GAVE_UP, False)
         assert "no seed responded" in current.cause
-        async with Node(config("seed", peer_listen=seed.config.peer_listen, data_dir=str(tmp_path))):
+        async with Node(config("seed", holder, peer_listen=seed.config.peer_listen, gossip_interval=0.05)):
             found = await read_until(stream, lambda event: event.sync and event.sync.has_synced)
     assert sum(event.kind == "put" for event in found) == 500
 

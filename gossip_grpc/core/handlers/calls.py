@@ -69,13 +69,14 @@ class CallHandler:
         digest_hash: int | None = None,
         joins: bool = False,
         has_unverified: bool = False,
+        has_given_up: bool = False,
     ) -> PushReply:
         """Merge one chunk of a pushed delta; see `Engine.on_push_chunk`."""
         remote_header = chunk.header if self.membership.is_remote(sender.node_id) else None
         if remote_header is not None:
             self.inbound.check_remote_push(sender.node_id, remote_header)
         fresh = self.inbound.on_push_chunk(
-            sender, transfer, number, chunk, now, joins=joins, has_unverified=has_unverified
+            sender, transfer, number, chunk, now, joins=joins, has_unverified=has_unverified, has_given_up=has_given_up
         )
         if remote_header is not None:
             self._record_backlog(sender, remote_header.snapshot, now)
@@ -98,7 +99,9 @@ class CallHandler:
         waits = reply.waits and sender != self.store.origin and not self.lifecycle.stage.ready
         self.lifecycle.joining.record_peer_waiting(call.peer.address, waits=waits)
         current = cast("Round", call.round)  # only rounds pull
-        current.has_unverified = reply.has_unverified
+        current.has_unverified, current.has_given_up = reply.has_unverified, reply.has_given_up
+        if not (reply.joins or reply.has_given_up):
+            self.lifecycle.joining.record_synced_peer()
         if reply.members and not reply.joins and (reply.agreed or reply.digest is not None):
             covered = self.store.coverage if reply.digest is None else reply.digest.coverage
             self.failure_detection.reaper.drop_reaped_by_peer(set(reply.members), covered)

@@ -2,6 +2,7 @@
 
 A node first syncs with a node that is ready, because an earlier write could have too low a Lamport clock and lose to
 old data. Any ready node is enough, so the new node may lack whatever that one lacks, until anti-entropy delivers it.
+A node that has given up on its own seeds may lack everything, so it is only the last resort.
 
 Joining nodes form a new cluster together only if all their seeds are also joining or refuse connections. They never
 form one with a node that has seen a cluster, or that still waits for its own seeds. A node starts alone if no ready
@@ -23,11 +24,16 @@ reassigned.
 
 from __future__ import annotations
 
+from math import inf
 from typing import Literal
 
 from gossip_grpc.core.members.membership import Membership
 
 BootstrapAlone = Literal["off", "on", "if-resolved"]
+
+MAX_SEED_WAIT = 3.0
+"""Seconds for which a node that has synced with a peer that has given up still waits for a silent seed. The wait is
+short, because the first nodes of a new cluster are in the same situation until all machines run."""
 
 
 class JoinTracker:
@@ -36,6 +42,7 @@ class JoinTracker:
     | response from | the node is ready |
     | --- | --- |
     | a ready node | once it holds everything that this peer holds |
+    | only nodes that have given up | likewise, once every seed has a result, or after `MAX_SEED_WAIT` |
     | only joining nodes, none of which `expects_cluster` | likewise; together they bootstrap a new cluster |
     | no node for `bootstrap_window` | then, as a cluster of one, if `bootstrap_alone` allows it |
     | its own cluster, with a rejection | once a ready node accepts it, or after `bootstrap_window` without a response |
@@ -64,6 +71,8 @@ class JoinTracker:
         self._last_activity = now
         self._has_new_activity = False  # since `_last_activity`
         self._has_seen_cluster = False  # whether a ready node has been seen
+        self._has_seen_synced_peer = False
+        self._seed_wait_end = inf
         self._contacted: set[str] = set()  # addresses with a known result, including seeds
         self._waiting: set[str] = set()  # addresses of joining peers that last reported that they expect a cluster
         self._was_rejected = False
@@ -76,6 +85,10 @@ class JoinTracker:
     def record_ready_peer(self) -> None:
         """A ready node has contacted this one, so a cluster exists."""
         self._has_seen_cluster = self._has_new_activity = True
+
+    def record_synced_peer(self) -> None:
+        """A node that has the cluster's data has responded. Restarts the wait for such a node."""
+        self._has_seen_synced_peer, self._seed_wait_end = True, inf
 
     def record_activity(self) -> None:
         """Data is arriving, or a seed is receiving some. Restarts the bootstrap window."""
@@ -145,6 +158,12 @@ class JoinTracker:
             joins: whether that peer is still joining too.
         """
         return not joins or not (self.expects_cluster or self._waiting)
+
+    def wait_for_better_peer(self, now: float) -> bool:
+        """Record a sync with a peer that has given up. Returns whether another peer may still deliver more."""
+        self._seed_wait_end = min(self._seed_wait_end, now + min(self._window, MAX_SEED_WAIT))
+        may_get_more = self._has_seen_synced_peer or not self._membership.directory.has_seeds or self.pending_seeds()
+        return bool(may_get_more) and now < self._seed_wait_end
 
     def check_bootstrap_timeout(self, now: float) -> bool:
         """Apply recent activity to the bootstrap window, and return whether the window has expired."""

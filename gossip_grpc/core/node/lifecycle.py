@@ -167,12 +167,21 @@ class Lifecycle:
         """Whether the node is in sync with a majority of the voters."""
         return self._sync.state.has_majority
 
-    def on_synced(self, name: str, now: float, *, joins: bool = False, has_unverified: bool = False) -> None:
+    @property
+    def has_given_up(self) -> bool:
+        """Whether the node is ready without having synced."""
+        return self.stage.ready and not self._sync.state.has_synced
+
+    def on_synced(
+        self, name: str, now: float, *, joins: bool = False, has_unverified: bool = False, has_given_up: bool = False
+    ) -> None:
         """This node now holds everything that a peer holds.
 
-        A peer that is still joining (`joins`) may not know the cluster either. A peer that `has_unverified` members
-        cannot verify ours.
+        A peer that is still joining (`joins`) or `has_given_up` may not know the cluster either. A peer that
+        `has_unverified` members cannot verify ours.
         """
+        if has_given_up and not self.stage.ready and self.joining.wait_for_better_peer(now):
+            return
         if not (self.stage.ready or joins or has_unverified):
             self._membership.mark_all_verified()
         if self.stage.ready or self.joining.is_sync_sufficient(joins=joins):

@@ -53,6 +53,7 @@ class RoundResponder:
             return PullReply(delta=self._store.delta(request.digest, repair=request.repair))
         reply = PullReply(forgotten=forgotten, purged_up_to=purged_up_to, joins=not self._lifecycle.stage.ready)
         reply.has_unverified = bool(self._membership.unverified_members())
+        reply.has_given_up = self._lifecycle.has_given_up
         self._size.describe_in_reply(reply, with_voters=request.wants_voters)
         if request.wants_voters:
             reply.site_voters = self._store.promise.voters

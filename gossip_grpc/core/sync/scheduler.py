@@ -572,7 +572,9 @@ class Scheduler:
     def _report_synced(self, current: Round, name: str, now: float) -> None:
         """Tell the lifecycle that this node has all of the peer's writes, which may complete its join."""
         current.synced_with = current.responder
-        self._lifecycle.on_synced(name, now, joins=current.joins, has_unverified=current.has_unverified)
+        self._lifecycle.on_synced(
+            name, now, joins=current.joins, has_unverified=current.has_unverified, has_given_up=current.has_given_up
+        )
 
     def on_call_failed(self, current: Round, error: str, *, answered: bool) -> None:
         """Abort a round whose call got no response, or an error response if `answered`. A later round catches up."""

@@ -165,7 +165,7 @@ def test_new_nodes_that_are_cut_off_from_their_seeds_appoint_no_voters(start, ca
     joins = f"at 2s cut n4 n5 | n1 n2 n3; at 2s join n4; at {start}s join n5 via n4"
     calls = "at 1s update n1 list; at 8s update n5 list; at 14s heal; at 22s update n5 list"
     world = play(f"{STRICT} bootstrap=1s; {joins}; {calls}", 3.0)
-    world.run_until(start + 2.0)
+    world.run_until(start + 2.8)
     member = world.hosts["n5"].engine.conditions.order.select_member()
     decision, conditions = decide(world, member, creation("name")), world.hosts[member].engine.conditions
     assert cause in str(decision.obstacle or conditions.explain_wait(decision, world.now))

@@ -29,7 +29,7 @@ def test_a_newcomer_may_lack_a_write_that_has_not_reached_its_peer_yet() -> None
 
 def test_a_new_node_may_sync_with_a_node_that_bootstrapped_alone() -> None:
     text = "cluster 2 links=off interval=1h\nnetwork latency=400ms\nat 0s crash n1\nat 0s n2 put k v\n"
-    text += "at 1s cut n1 | n2\nat 1s restart n1\nat 10990ms heal\nat 10990ms join n3\n"
+    text += "at 1s cut n1 | n2\nat 1s restart n1\nat 10990ms heal\nat 10990ms join n3 via n1\n"
     assert findings_when_ready_without_k(text, "n3") == []
 
 

@@ -1194,6 +1194,7 @@ class PushRequest(google.protobuf.message.Message):
     JOINING_FIELD_NUMBER: builtins.int
     HAS_UNVERIFIED_MEMBERS_FIELD_NUMBER: builtins.int
     VOTE_FIELD_NUMBER: builtins.int
+    HAS_GIVEN_UP_FIELD_NUMBER: builtins.int
     transfer: builtins.int
     """Identifies the complete delta that this chunk belongs to. Chosen by the sender, and 0 for a rumor."""
     chunk: builtins.int
@@ -1206,6 +1207,8 @@ class PushRequest(google.protobuf.message.Message):
     """The sender is joining, so it may not have its cluster's data yet."""
     has_unverified_members: builtins.bool
     """The sender knows some members only from its disk, so a sync with it does not confirm that they are alive."""
+    has_given_up: builtins.bool
+    """The sender has given up on its seeds and has not synced since, so it may not have its cluster's data."""
     @property
     def sender(self) -> global___Sender:
         """The calling node."""
@@ -1230,9 +1233,10 @@ class PushRequest(google.protobuf.message.Message):
         joining: builtins.bool = ...,
         has_unverified_members: builtins.bool = ...,
         vote: global___VoteRequest | None = ...,
+        has_given_up: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "delta", b"delta", "digest_hash", b"digest_hash", "sender", b"sender", "vote", b"vote"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "chunk", b"chunk", "delta", b"delta", "digest_hash", b"digest_hash", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "sender", b"sender", "transfer", b"transfer", "vote", b"vote", "whole", b"whole"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_digest_hash", b"_digest_hash", "chunk", b"chunk", "delta", b"delta", "digest_hash", b"digest_hash", "has_given_up", b"has_given_up", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "sender", b"sender", "transfer", b"transfer", "vote", b"vote", "whole", b"whole"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_digest_hash", b"_digest_hash"]) -> typing.Literal["digest_hash"] | None: ...
 
 global___PushRequest = PushRequest
@@ -1555,6 +1559,7 @@ class PullResponse(google.protobuf.message.Message):
     BASELINE_FIELD_NUMBER: builtins.int
     SITE_MEMBERS_FIELD_NUMBER: builtins.int
     SITE_VOTERS_FIELD_NUMBER: builtins.int
+    HAS_GIVEN_UP_FIELD_NUMBER: builtins.int
     agreed: builtins.bool
     """Comparison: whether both hashes are equal."""
     forgotten: builtins.bool
@@ -1575,6 +1580,8 @@ class PullResponse(google.protobuf.message.Message):
     """Comparison: the responder's wall clock, as Unix time in microseconds. A joining caller whose own clock disagrees
     does not stamp its writes with it.
     """
+    has_given_up: builtins.bool
+    """Comparison: the responder has given up on its seeds and has not synced since, so it may not have its cluster's data."""
     @property
     def sender(self) -> global___Sender:
         """The responding node. Set in the first message."""
@@ -1641,9 +1648,10 @@ class PullResponse(google.protobuf.message.Message):
         baseline: global___VoterSet | None = ...,
         site_members: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
         site_voters: global___SiteVoters | None = ...,
+        has_given_up: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["baseline", b"baseline", "delta", b"delta", "digest", b"digest", "sender", b"sender", "site_voters", b"site_voters"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "baseline", b"baseline", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "site_members", b"site_members", "site_voters", b"site_voters", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["agreed", b"agreed", "baseline", b"baseline", "delta", b"delta", "digest", b"digest", "forgotten", b"forgotten", "has_given_up", b"has_given_up", "has_unverified_members", b"has_unverified_members", "joining", b"joining", "member_ids", b"member_ids", "missing_members", b"missing_members", "purged_up_to", b"purged_up_to", "replaced_members", b"replaced_members", "sender", b"sender", "site_members", b"site_members", "site_voters", b"site_voters", "unix_microseconds", b"unix_microseconds", "voters", b"voters", "waiting", b"waiting"]) -> None: ...
 
 global___PullResponse = PullResponse
 
