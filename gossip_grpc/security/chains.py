@@ -35,16 +35,15 @@ def find_trust_end(authorities: bytes, leaf: bytes, *issuers: bytes) -> float:
     best, ends, pending = -inf, {found[0]: _read_end(found[0])}, found[:1]
     while pending:
         issued = pending.pop()
+        key = _find_signing_key(issued, [*trusted, *sent])
         for anchor in trusted:
             end = min(ends[issued], _read_end(anchor))
             # A certificate that says CA:FALSE is pinned: it admits only its owner.
-            if end > best and (
-                anchor.body == issued.body or (anchor.is_ca is not False and _has_signed(anchor, issued))
-            ):
+            if end > best and (anchor.body == issued.body or (anchor.is_ca is not False and anchor.public_key == key)):
                 best = end
         for issuer in sent:
             end = min(ends[issued], _read_end(issuer))
-            if end > max(best, ends.get(issuer, -inf)) and _has_signed(issuer, issued):
+            if end > max(best, ends.get(issuer, -inf)) and issuer.public_key == key:
                 ends[issuer] = end
                 pending.append(issuer)
     return best
@@ -69,10 +68,17 @@ def _read_end(certificate: Certificate) -> float:
         return inf
 
 
-def _has_signed(issuer: Certificate, issued: Certificate) -> bool:
-    """Whether the issuer's key has made the signature, with any algorithm for such a key."""
+def _find_signing_key(issued: Certificate, candidates: list[Certificate]) -> bytes | None:
+    """The named issuer is tried first, because each wrong key takes milliseconds."""
+    keys = (each.public_key for each in sorted(candidates, key=lambda each: each.subject != issued.issuer))
+    return next((key for key in keys if _has_signed(key, issued.body, issued.signature)), None)
+
+
+@lru_cache(maxsize=10_000)  # outlasts a change of the CAs, after which all open streams are checked again
+def _has_signed(public_key: bytes, body: bytes, signature: bytes) -> bool:
+    """Whether a key has made a signature, with any algorithm for such a key."""
     try:
-        key = load_der_public_key(issuer.public_key)
+        key = load_der_public_key(public_key)
     except (ValueError, UnsupportedAlgorithm):
         return False
     schemes: list[tuple[object, ...]]
@@ -87,6 +93,6 @@ def _has_signed(issuer: Certificate, issued: Certificate) -> bool:
         return False
     for scheme in schemes:
         with contextlib.suppress(InvalidSignature, UnsupportedAlgorithm, ValueError):
-            key.verify(issued.signature, issued.body, *scheme)  # type: ignore[arg-type]  # it fits the key's type
+            key.verify(signature, body, *scheme)  # type: ignore[arg-type]  # it fits the key's type
             return True
     return False

@@ -60,7 +60,7 @@ class Certificate:
         key_type: the object identifier of the key's curve, or else of its algorithm.
         common_names: in UTF-8, as are `dns_names` and `uris`.
         body: the bytes that `signature` covers.
-        public_key: in DER.
+        public_key: in DER, as are `issuer` and `subject`.
         is_ca: None if it has no basic constraints.
     """
 
@@ -68,6 +68,7 @@ class Certificate:
         body, self._signature, bits = _list_values(_unwrap(encoded))
         fields = _split(body)
         _, _, issuer, self._validity, subject, key, *_ = (value for tag, value in fields if tag != _VERSION_TAG)
+        self.issuer, self.subject = issuer, subject
         self.is_self_issued = issuer == subject
         algorithm, _ = _list_values(key)
         kind, *parameters = _list_values(algorithm)

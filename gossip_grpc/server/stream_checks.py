@@ -5,10 +5,14 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable
+from time import perf_counter
 from typing import Any, TypeAlias
 
 IDLE_CHECK_INTERVAL = 1.0
 """Seconds between checks of an idle stream."""
+
+CHECK_SLICE, CHECK_PAUSE = 0.02, 0.005
+"""Seconds after which further checks wait, and for how long. After a reload, each may have to verify a certificate."""
 
 StreamCheck: TypeAlias = Callable[[], object]
 """Raises ProtocolError to end a stream."""
@@ -55,15 +59,22 @@ class StreamChecker:
         if self._idle and not self._has_timer:
             self._has_timer = True
             # unsupervised: `_check_idle_streams` never raises
-            asyncio.get_running_loop().call_later(IDLE_CHECK_INTERVAL, self._check_idle_streams)
+            asyncio.get_running_loop().call_later(IDLE_CHECK_INTERVAL, self._check_idle_streams, [])
 
-    def _check_idle_streams(self) -> None:
-        self._has_timer = False
-        for interruption, check in list(self._idle.items()):
+    def _check_idle_streams(self, remaining: list[asyncio.Timeout]) -> None:
+        remaining, slice_end = remaining or list(self._idle), perf_counter() + CHECK_SLICE
+        while remaining:
+            if (check := self._idle.get(interruption := remaining.pop())) is None:
+                continue
             try:
                 check()
             except Exception as error:  # noqa: BLE001  the stream raises it
                 del self._idle[interruption]
                 self._errors[interruption] = error
                 interruption.reschedule(0)
+            if remaining and perf_counter() > slice_end:
+                # unsupervised: it never raises
+                asyncio.get_running_loop().call_later(CHECK_PAUSE, self._check_idle_streams, remaining)
+                return
+        self._has_timer = False
         self._schedule_timer()

@@ -7,14 +7,16 @@ import ssl
 import time
 from math import inf
 from types import SimpleNamespace
+from unittest.mock import patch
 
 import grpc.aio
 import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
-from gossip_grpc.security import tls
+from gossip_grpc.security import chains, tls
 from gossip_grpc.security.chains import find_trust_end
+from gossip_grpc.server import stream_checks
 from gossip_grpc.server.access import certificates
 from tests.server.http2.conftest import engine, nghttp2  # noqa: F401  fixtures
 from tests.server.http2.frames import KV, put
@@ -66,6 +68,38 @@ def test_a_pinned_certificate_issues_no_others_whatever_its_owner_adds_to_the_ch
 
 def test_a_chain_expires_with_its_first_certificate():
     assert find_end(issue(intermediate(IS_CA, days=(-1, 2)))) == pytest.approx(time.time() + 2 * DAY, abs=600)
+
+
+def test_a_chain_costs_one_signature_for_each_link_and_none_after_a_reload():
+    team, later = intermediate(IS_CA, issuer=SECOND_ROOT), issue(None, IS_CA, name="CN=later")
+    with patch.object(chains, "load_der_public_key", wraps=chains.load_der_public_key) as load_key:
+        assert find_end(issue(team, days=(-1, 99))) > time.time()
+        assert load_key.call_count == 2
+        issued = issue(team)
+        assert find_end(issued) == find_trust_end(later.pem + AUTHORITIES, issued.pem, issued.chain) > time.time()
+        assert load_key.call_count == 3
+
+
+def test_a_ca_may_spell_its_name_differently_than_its_certificates_do():
+    renamed = issue(None, IS_CA, name="CN=ROOT 0", key=ROOT.key)
+    assert find_trust_end(renamed.pem, issue(ROOT).pem) > time.time()
+
+
+async def test_slow_checks_of_idle_streams_let_other_tasks_run(monkeypatch):
+    async def wait_forever():
+        yield await asyncio.Event().wait()
+
+    def reject_slowly():
+        time.sleep(stream_checks.CHECK_SLICE)
+        raise PermissionError
+
+    monkeypatch.setattr(stream_checks, "IDLE_CHECK_INTERVAL", 0.01)
+    checker = stream_checks.StreamChecker()
+    streams = [asyncio.ensure_future(anext(checker.guard_stream(wait_forever(), reject_slowly))) for _ in range(20)]
+    _, pending = await asyncio.wait(streams, timeout=DEADLINE, return_when=asyncio.FIRST_COMPLETED)
+    errors = await asyncio.wait_for(asyncio.gather(*streams, return_exceptions=True), DEADLINE)
+    assert pending
+    assert {type(error) for error in errors} == {PermissionError}
 
 
 @pytest.fixture
