@@ -6,6 +6,7 @@ import asyncio
 import os
 import socket
 import stat
+import struct
 import sys
 from collections.abc import Container, Sequence
 from contextlib import suppress
@@ -17,6 +18,9 @@ if sys.platform == "linux":
 
 _IP_PKTINFO = 8  # Linux's value; Python 3.11 has no name for it
 _PKTINFO_BYTES = 20
+
+_TCP_INFO = struct.Struct("=B51xI")  # tcpi_state and tcpi_last_data_recv
+_TCP_ESTABLISHED = 1
 
 BALANCES_SHARED_PORTS = sys.platform == "linux"
 """Whether the kernel divides new connections among the sockets that listen on one port."""
@@ -60,6 +64,17 @@ def count_unacknowledged_bytes(connection: socket.socket) -> int:
         with suppress(OSError):
             return int.from_bytes(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
     return 0
+
+
+def measure_abandonment(connection: socket.socket | None) -> float:
+    """On Linux, return the seconds since a peer that has closed its side sent its last data. Otherwise return 0."""
+    if sys.platform == "linux" and connection is not None:
+        with suppress(OSError, struct.error):
+            state, silence = _TCP_INFO.unpack(
+                connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
+            )
+            return 0.0 if state == _TCP_ESTABLISHED else float(silence / 1000)
+    return 0.0
 
 
 def shut_down_connections(peers: Container[tuple[str, int]]) -> None:

@@ -93,10 +93,11 @@ class HttpCaller:
         self._exchange.abort()
 
     def has_given_up(self) -> bool:
-        """Whether the deadline has passed, or the client has left, while the call was queued."""
+        """Whether the deadline has passed, or the client has left, while the call was queued or the node stalled."""
         now, received_at = time.monotonic(), self._exchange.received_at
         is_late = self._end is not None and received_at < self._end < now
-        return is_late or (now - self._exchange.body_read_at > ABANDONED_AFTER and self._exchange.is_closed_by_client)
+        has_left = now - self._exchange.body_read_at > ABANDONED_AFTER and self._exchange.is_closed_by_client
+        return is_late or has_left or self._exchange.measure_abandonment() > ABANDONED_AFTER
 
     def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
         return tuple(self._exchange.headers.items())

@@ -20,7 +20,7 @@ from urllib.parse import quote
 import h11
 
 from gossip_grpc.config import addresses
-from gossip_grpc.platforms.sockets import enable_keepalive
+from gossip_grpc.platforms.sockets import enable_keepalive, measure_abandonment
 from gossip_grpc.server.access.handshakes import HandshakeLog
 
 if TYPE_CHECKING:
@@ -176,6 +176,10 @@ class HttpExchange:
         """Whether the client has closed its side of the connection, and all that it sent has been read."""
         return self._connection.is_at_end
 
+    def measure_abandonment(self) -> float:
+        """Return how long ago a client that has closed its side sent its request, even if the node has just read it."""
+        return measure_abandonment(self._connection.socket)
+
     async def run_while_connected(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, and cancel it if the client disconnects. The request must have been read completely."""
         # unsupervised: awaited below
@@ -213,6 +217,11 @@ class _HttpConnection:
         self.is_reading = False
         """Whether the connection is waiting for input from the client."""
         self.peer = addresses.join(address[0], address[1]) if isinstance(address, tuple) else str(address or "")
+
+    @property
+    def socket(self) -> Any:
+        """None once the connection is closed."""
+        return None if self._writer.is_closing() else self._writer.get_extra_info("socket")
 
     @property
     def is_at_end(self) -> bool:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import time
 from collections.abc import AsyncIterator
 from contextlib import aclosing
 from pathlib import Path
@@ -20,7 +21,7 @@ from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, pipeline_pb2, pipeline
 from gossip_grpc.server.fairness import fair_queue
 from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.methods import MethodTable
-from gossip_grpc.server.transport import pipeline
+from gossip_grpc.server.transport import pipeline, stalls
 from gossip_grpc.server.transport.pipeline import PipelineServicer
 from tests.support.callers import Caller
 from tests.support.nodes import config
@@ -128,6 +129,19 @@ async def test_calls_in_one_message_get_their_responses_in_one_message(stream: S
     answers = await stream.answer()
     assert keys(answers) == ["a", "b", "c"]
     assert [one.id for one in answers.answers] == [1, 2, 3]
+
+
+@pytest.mark.timings([0])
+@pytest.mark.parametrize(("messages", "begun"), [(5, 0), (20, 1)])
+async def test_after_a_stall_calls_wait_while_a_backlog_is_read_but_not_forever(
+    stream: Stream, servicer: Servicer, messages: int, begun: int
+) -> None:
+    stream.send("a")
+    time.sleep(2 * stalls.MIN_STALL)  # noqa: ASYNC251  stalls the node
+    for _ in range(messages):
+        await asyncio.sleep(stalls.CATCH_UP_PAUSE / 2)
+        stream.cancel()
+    assert servicer.begun == begun
 
 
 async def test_a_waiting_call_does_not_block_others(stream: Stream, servicer: Servicer) -> None:

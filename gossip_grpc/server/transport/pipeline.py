@@ -21,11 +21,11 @@ from gossip_grpc.server.fairness.clients import ClientTable
 from gossip_grpc.server.methods import Caller, MethodTable
 from gossip_grpc.server.transport.batches import Batch, BatchedCall, CommitWaits
 from gossip_grpc.server.transport.deadlines import Deadlines
-from gossip_grpc.server.transport.stalls import StallDetector
+from gossip_grpc.server.transport.stalls import CATCH_UP_PAUSE, StallDetector
 from gossip_grpc.server.transport.statuses import status_of
 
 MAX_OPEN_CALLS = 1_000
-"""The node stops reading a stream while this many of its calls are open or have an unread response."""
+"""The node stops reading a stream while this many of its calls are open or unread, except just after a stall."""
 
 MAX_ANSWER_BYTES = 4 << 20
 """The node stops reading and handling a stream's calls while this many bytes of responses are unread."""
@@ -38,6 +38,9 @@ MAX_MESSAGE_BYTES = 1 << 20
 
 CALLS_PER_STEP = 100
 """Number of calls that are read before the stream yields to other tasks."""
+
+MAX_CATCH_UP = 1.0
+"""The most seconds for which calls wait after a stall while their stream's backlog, which may cancel them, is read."""
 
 MAX_STREAM_AGE = 2.0
 """Seconds after which the node asks the client to close a stream.
@@ -159,6 +162,8 @@ class _ServerPipeline(Batch[_PipelinedCall]):
         self._taken_answers = 0
         self._request_bytes = 0  # bytes of the requests of open calls
         self._bytes_left = MAX_STREAM_BYTES  # until the client is asked to close the stream
+        self._last_stall = self._loop.time()
+        self._held_until = self._hold_limit = -inf  # the calls wait until then after a stall
         self._complete = False  # no more calls will be read
         self._closing = False
         self._changed = asyncio.Event()  # wakes `next_response`
@@ -190,6 +195,7 @@ class _ServerPipeline(Batch[_PipelinedCall]):
     async def _read_calls(self, requests: AsyncIterator[pipeline_pb2.PipelineServiceCallRequest]) -> None:
         try:
             async for request in requests:
+                self._extend_catch_up()
                 for name in request.cancelled_ids:
                     self._cancel_by_id(name)
                 for first in range(0, len(request.calls), CALLS_PER_STEP):
@@ -201,9 +207,18 @@ class _ServerPipeline(Batch[_PipelinedCall]):
             self._complete = True
             self._changed.set()
 
+    def _extend_catch_up(self) -> None:
+        """After a stall, hold the calls back until the stream has been silent for a moment."""
+        now = self._loop.time()
+        if (stall := self._stalls.find_last_end(now)) > self._last_stall:
+            self._last_stall = stall
+            self._held_until = self._hold_limit = now + MAX_CATCH_UP
+        if now < self._held_until:
+            self._held_until = min(now + CATCH_UP_PAUSE, self._hold_limit)
+
     async def _wait_for_capacity(self) -> None:
         while (
-            len(self._open) + len(self._answers) >= MAX_OPEN_CALLS
+            (len(self._open) + len(self._answers) >= MAX_OPEN_CALLS and self._loop.time() >= self._held_until)
             or self._answer_bytes >= MAX_ANSWER_BYTES
             or self._request_bytes >= MAX_REQUEST_BYTES
         ):
@@ -296,9 +311,14 @@ class _ServerPipeline(Batch[_PipelinedCall]):
         self._cancel_by_id(call.name)
 
     def find_backpressure(self) -> Awaitable[None] | None:
-        return self._wait_until_read() if self._answer_bytes >= MAX_ANSWER_BYTES else None
+        must_wait = self._answer_bytes >= MAX_ANSWER_BYTES or self._loop.time() < self._held_until
+        return self._wait_until_read() if must_wait else None
 
     async def _wait_until_read(self) -> None:
+        """Wait until the node has read the client's backlog, and the client has read the node's."""
+        limit = self._hold_limit  # further stalls must not starve this call
+        while (pause := min(self._held_until, limit) - self._loop.time()) > 0:  # noqa: ASYNC110  the end moves
+            await asyncio.sleep(pause)
         while self._answer_bytes >= MAX_ANSWER_BYTES:
             self._capacity_freed.clear()
             await self._capacity_freed.wait()

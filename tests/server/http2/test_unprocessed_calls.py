@@ -2,14 +2,17 @@
 
 import asyncio
 import itertools
+import socket
+import sys
 import time
 
 import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2
-from gossip_grpc.server.transport import stalls
+from gossip_grpc.server.transport import pipeline, stalls
 from gossip_grpc.server.transport.http2 import connection, session
+from gossip_grpc.web import calls
 from tests.server.http2.frames import (
     ACK,
     GOAWAY,
@@ -122,7 +125,10 @@ async def test_a_queued_call_does_not_start_after_its_deadline(nghttp2, node, mo
     assert not await list_keys(node)
 
 
-async def test_after_a_stall_a_pipelined_call_waits_for_its_cancellation(engine, node):
+@pytest.mark.parametrize("max_open_calls", [1, 1000])
+async def test_after_a_stall_a_pipelined_call_waits_for_its_cancellation(engine, node, monkeypatch, max_open_calls):
+    monkeypatch.setattr(pipeline, "MAX_OPEN_CALLS", max_open_calls)
+
     def send(**fields):
         request = pipeline_pb2.PipelineServiceCallRequest(**fields).SerializeToString()
         client.send(data(1, message(request), is_last=False))
@@ -130,10 +136,28 @@ async def test_after_a_stall_a_pipelined_call_waits_for_its_cancellation(engine,
     async with connect(node.client_address) as client:
         client.send(headers(1, "/gossip.v1.PipelineService/Call"))
         await client.read_until(lambda: client.bodies)
-        send(calls=[{"id": number, "method": KV + "Put", "request": put(key=str(number))} for number in (1, 2)])
+        for number in 1, 2:
+            send(calls=[{"id": number, "method": KV + "Put", "request": put(key=str(number))}])
         for _ in range(20):
             send()
         send(cancelled_ids=[1])
         stall()
         await until(lambda: node.engine.store.live_count)
     assert await list_keys(node) == {"2"}
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports when a request has arrived")
+async def test_after_a_stall_an_http_call_runs_only_if_its_client_still_waits(node, monkeypatch):
+    def send(key):
+        sock, body = socket.create_connection(node.http_address.split(":")), put(key=key)
+        head = f"POST {KV}Put HTTP/1.1\r\nhost: a\r\ncontent-type: application/proto\r\ncontent-length: {len(body)}"
+        sock.sendall(f"{head}\r\n\r\n".encode() + body)
+        return sock
+
+    monkeypatch.setattr(calls, "ABANDONED_AFTER", stalls.MIN_STALL / 2)
+    with send("given up") as first, send("awaited") as second:
+        first.shutdown(socket.SHUT_WR)
+        stall()
+        statuses = [(await asyncio.to_thread(each.recv, 1000)).split()[1] for each in (first, second)]
+    assert statuses == [b"504", b"200"]
+    assert await list_keys(node) == {"awaited"}
