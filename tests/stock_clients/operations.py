@@ -4,6 +4,7 @@ import asyncio
 import contextlib
 import re
 import signal
+import ssl
 import subprocess
 import sys
 import tempfile
@@ -184,6 +185,14 @@ async def test_a_drained_registration_does_not_hide_a_newer_one_after_a_move(sta
 
     await until(lambda: count_holders() == [2] * len(programs))
     assert len(await second.resolve("shop")) == len(programs)
+
+
+async def test_a_drain_includes_the_earlier_registration_of_its_instance(node, connect):
+    for port, program in enumerate(await connect(node.client_address), 8000):
+        if program.name != "python":  # whose registrations have always been independent
+            for verb in ("register", "register", "drain"):
+                await program.call(verb, "shop", "192.0.2.1", port)
+            assert await program.call("resolve", "shop") == [], program.name
 
 
 async def test_a_reconnect_does_not_undo_a_deregistration(stack, connect, monkeypatch):
@@ -454,6 +463,17 @@ async def test_keys_in_pkcs1_and_sec1_work_at_the_start_and_as_a_renewal(stack, 
     await asyncio.to_thread(issue, "client", kinds[1])
     await asyncio.gather(*(wait_until_closed(*one) for one in old_sockets.items()))
     await call_each(programs, "put", "key", "value")
+
+
+async def test_java_starts_with_an_empty_ca_file_and_reads_one_in_der(stack, commands, cluster_key):
+    node = await stack.enter_async_context(Node(config(cluster_key_file=str(cluster_key))))
+    der = ssl.PEM_cert_to_DER_cert((ca := cluster_key.with_name("ca.crt")).read_text())
+    ca.write_bytes(b"")
+    variables = list_tls_variables(cluster_key) | {"GOSSIP_ADDRESS": node.client_address}
+    async with run_program("java", commands["java"], variables) as program:
+        await expect_log([program], node.client_address)
+        ca.write_bytes(der)
+        await expect_last(open_streams([program], "mirror", "tea"), "current")
 
 
 async def test_a_client_with_a_list_stays_at_its_node_when_the_connection_ages(stack, connect):

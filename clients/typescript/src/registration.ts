@@ -41,10 +41,16 @@ export async function register(
 ): Promise<DrainableRegistration> {
   const registration = { zone: connection.settings.zone, ...instance, holder: instance.holder || randomUUID() };
   const id = `${instance.service}/${instance.address ?? ""}/${instance.port}`;
-  if (instance.draining && !instance.holder) {
-    // As in the API, this drains what the client has registered before.
-    await Promise.all([...connection.registrations].map(([drain, other]) => other === id && drain()));
+  /** As in the API, a drain includes what the client has registered before, for example with other tags. */
+  function drainEarlier() {
+    const started = [];
+    for (const [drain, other] of instance.holder ? [] : connection.registrations) {
+      if (drain === startDrain) break;
+      if (other === id) started.push(drain());
+    }
+    return Promise.all(started);
   }
+  if (instance.draining) await drainEarlier();
   const name = `the registration of "${instance.service}"`;
   const scope = createScope(signal, connection.closed);
   /** The open calls, oldest first. Even an unanswered one outlasts its link, because its node may only be slow. */
@@ -104,7 +110,7 @@ export async function register(
     await changes.until(() => isDrained, scope.signal, REGISTER_WAIT);
   }
 
-  connection.registrations.set(startDrain, id);
+  if (!instance.holder) connection.registrations.set(startDrain, id);
   await new Promise<void>((resolve, reject) => {
     let hasReturned = false;
     const finish = (error?: unknown) => {
@@ -134,7 +140,7 @@ export async function register(
   async function drain({ wait = DRAIN_WAIT } = {}) {
     if (!(wait >= 0 && wait < 2 ** 31))
       throw new RangeError(`wait must be 0 to ${2 ** 31 - 1} milliseconds, not ${wait}`);
-    await startDrain();
+    await Promise.all([scope.signal.aborted || drainEarlier(), startDrain()]);
     await changes.until(() => false, scope.signal, wait);
   }
 

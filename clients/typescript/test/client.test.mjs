@@ -369,6 +369,17 @@ test("a draining registration drains the earlier one of its instance", async (t)
   assert.deepEqual(await client.resolve("drained"), []);
 });
 
+test("a drain includes the earlier registrations of its instance, and no later one", async (t) => {
+  const instance = { service: "retagged", address: "192.0.2.1", port: 80 };
+  const held = [];
+  for (const tag of ["v1", "v2", "v3"]) held.push(await client.register({ ...instance, tags: [tag] }));
+  for (const { close } of held) t.after(close);
+  await held[0].drain({ wait: 0 });
+  assert.equal((await client.resolve("retagged")).length, 1);
+  await held[2].drain({ wait: 0 });
+  assert.deepEqual(await client.resolve("retagged"), []);
+});
+
 test("every write fills a receipt", async () => {
   const entries = [{ key: "receipt", value: { kind: { case: "text", value: "" } } }];
   for (const write of [

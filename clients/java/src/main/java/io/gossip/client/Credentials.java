@@ -1,6 +1,7 @@
 package io.gossip.client;
 
 import static java.lang.System.Logger.Level.WARNING;
+import static java.nio.charset.StandardCharsets.ISO_8859_1;
 import static java.nio.charset.StandardCharsets.UTF_8;
 
 import io.grpc.ChannelCredentials;
@@ -10,21 +11,24 @@ import java.io.ByteArrayInputStream;
 import java.io.IOException;
 import java.io.InputStream;
 import java.io.UncheckedIOException;
+import java.nio.charset.Charset;
 import java.nio.file.Files;
 import java.nio.file.Path;
 import java.security.GeneralSecurityException;
+import java.security.cert.CertificateException;
+import java.security.cert.CertificateFactory;
 
 /** Follows the files with a client's credentials, so that renewed ones need no restart. Not thread-safe. */
 final class Credentials {
-  /** What a new connection presents to its node. The texts are PEM, and empty without their file. */
-  record Identity(boolean usesTls, String ca, String certificate, String key, String token) {
+  /** What a new connection presents to its node. The texts are empty without their file, and have a character for each byte. */
+  record Identity(boolean usesTls, boolean hasCa, String ca, String certificate, String key, String token) {
     ChannelCredentials buildTls() {
       if (!usesTls) {
         return InsecureChannelCredentials.create();
       }
       try {
         var tls = TlsChannelCredentials.newBuilder();
-        if (!ca.isEmpty()) {
+        if (hasCa) { // an empty file trusts no node, until its writer has filled it
           tls.trustManager(open(ca));
         }
         if (!certificate.isEmpty()) {
@@ -37,7 +41,7 @@ final class Credentials {
     }
 
     private static InputStream open(String text) {
-      return new ByteArrayInputStream(text.getBytes(UTF_8));
+      return new ByteArrayInputStream(text.getBytes(ISO_8859_1));
     }
 
     @Override
@@ -78,8 +82,9 @@ final class Credentials {
   }
 
   private Identity read() {
-    String token = settings.token().isEmpty() ? readFile(settings.tokenFile(), "the token file").strip() : settings.token();
-    return new Identity(settings.usesTls(), readPem(settings.ca()), readPem(settings.certificate()), readPem(settings.key()), token);
+    String token = settings.token().isEmpty() ? readFile(settings.tokenFile(), "the token file", UTF_8).strip() : settings.token();
+    String ca = readFile(settings.ca(), "the TLS file", ISO_8859_1); // which may be DER
+    return new Identity(settings.usesTls(), settings.ca() != null, ca, readPem(settings.certificate()), readPem(settings.key()), token);
   }
 
   private void check(Identity next) {
@@ -88,7 +93,7 @@ final class Credentials {
     }
     try {
       if (!next.ca().equals(current.ca())) {
-        Pem.readCertificate(next.ca());
+        checkAuthorities(next.ca());
       }
     } catch (GeneralSecurityException error) {
       throw new IllegalArgumentException(settings.ca() + ": " + error.getMessage(), error);
@@ -102,17 +107,23 @@ final class Credentials {
     }
   }
 
+  private static void checkAuthorities(String text) throws CertificateException {
+    if (CertificateFactory.getInstance("X.509").generateCertificates(Identity.open(text)).isEmpty()) {
+      throw new CertificateException("there is no certificate");
+    }
+  }
+
   private static String readPem(Path file) {
-    String text = readFile(file, "the TLS file");
+    String text = readFile(file, "the TLS file", ISO_8859_1);
     if (file != null && text.isEmpty()) {
       throw new IllegalArgumentException("the TLS file " + file + " is empty");
     }
     return text;
   }
 
-  private static String readFile(Path file, String role) {
+  private static String readFile(Path file, String role, Charset charset) {
     try {
-      return file == null ? "" : new String(Files.readAllBytes(file), UTF_8);
+      return file == null ? "" : new String(Files.readAllBytes(file), charset);
     } catch (IOException error) {
       throw new UncheckedIOException("cannot read " + role + " " + file + ": " + error.getClass().getSimpleName(), error);
     }

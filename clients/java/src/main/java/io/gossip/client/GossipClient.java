@@ -312,11 +312,12 @@ public final class GossipClient implements AutoCloseable {
 
   /** Registers an instance that may have tags or a health check. */
   public RegisteredInstance register(Registration registration) {
-    if (registration.getDraining() && registration.getHolder().isEmpty()) { // as in the API, this drains the earlier ones
-      registrations.stream().filter(earlier -> earlier.isOf(registration)).forEach(earlier -> earlier.drain(Duration.ZERO));
+    var earlier = registrations.stream().filter(one -> one.isOf(registration)).toList();
+    if (registration.getDraining()) { // as in the API, this drains the earlier ones
+      earlier.forEach(one -> one.drain(Duration.ZERO));
     }
     var zoned = Registration.newBuilder().setZone(zone).mergeFrom(registration).build();
-    var registered = start(new RegisteredInstance(connection, zoned));
+    var registered = start(new RegisteredInstance(connection, zoned, earlier));
     registrations.add(registered);
     registered.whenClosed(() -> registrations.remove(registered));
     return registered;

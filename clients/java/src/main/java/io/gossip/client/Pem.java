@@ -28,7 +28,7 @@ final class Pem {
   private Pem() {}
 
   /** Returns the first certificate. */
-  static Certificate readCertificate(String text) throws CertificateException {
+  private static Certificate readCertificate(String text) throws CertificateException {
     byte[] der = findBlock(text, "[A-Z0-9 ]*CERTIFICATE").orElseThrow(() -> new CertificateException("there is no certificate"));
     return CertificateFactory.getInstance("X.509").generateCertificate(new ByteArrayInputStream(der));
   }

@@ -10,8 +10,10 @@ import io.grpc.Context;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
+import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.stream.Stream;
 
 /** An instance that stays registered until it is closed, the client is closed, or another client deregisters it. */
 public final class RegisteredInstance extends ResumingStream {
@@ -21,22 +23,26 @@ public final class RegisteredInstance extends ResumingStream {
   private static final Duration ACCEPT_WAIT = Duration.ofSeconds(2);
 
   private final Registration given;
+  private volatile List<RegisteredInstance> earlier; // of the same instance, for example with other tags
   private DiscoveryServiceHoldRequest request;
   private volatile boolean shouldDrain;
   private volatile boolean isDrained;
   private final Deque<Context.CancellableContext> earlierCalls = new ArrayDeque<>(); // at nodes that the client has left
 
-  RegisteredInstance(Connection connection, Registration registration) {
+  RegisteredInstance(Connection connection, Registration registration, List<RegisteredInstance> earlier) {
     super(connection, "registration of " + registration.getService());
+    this.earlier = earlier;
+    whenClosed(() -> this.earlier = List.of());
     given = registration;
     boolean isUnique = registration.getHolder().isEmpty();
     var held = isUnique ? registration.toBuilder().setHolder(UUID.randomUUID().toString()).build() : registration;
     request = DiscoveryServiceHoldRequest.newBuilder().setRegistration(held).setReportSync(true).setIsHolderUnique(isUnique).build();
   }
 
-  /** Whether another registration names the same instance. */
+  /** Whether another registration names the same instance, and neither has a holder of its own. */
   boolean isOf(Registration other) {
-    return given.getService().equals(other.getService()) && given.getAddress().equals(other.getAddress()) && given.getPort() == other.getPort();
+    return given.getHolder().isEmpty() && other.getHolder().isEmpty()
+        && given.getService().equals(other.getService()) && given.getAddress().equals(other.getAddress()) && given.getPort() == other.getPort();
   }
 
   /** Like {@link #drain(Duration)}, with a wait of 5 seconds. */
@@ -52,10 +58,15 @@ public final class RegisteredInstance extends ResumingStream {
     if (wait.isNegative()) {
       throw new IllegalArgumentException("the wait must not be negative, but is " + wait);
     }
-    shouldDrain = true;
-    wake();
+    var drained = Stream.concat(earlier.stream(), Stream.of(this)).toList();
+    for (var one : drained) {
+      one.shouldDrain = true;
+      one.wake();
+    }
     try {
-      await(() -> isDrained, ACCEPT_WAIT);
+      for (var one : drained) {
+        one.await(() -> one.isDrained, ACCEPT_WAIT);
+      }
       await(() -> false, wait);
     } catch (InterruptedException interrupted) {
       throw GossipException.afterInterrupt();
