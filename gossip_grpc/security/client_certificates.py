@@ -3,8 +3,8 @@
 The rules cover algorithms, key usage and required policies. These differences between the engines remain:
 
 - A name in a client's certificate contains a zero byte: grpcio truncates the name, and nghttp2 keeps the whole name.
-- A client's certificate is signed by one in the CA file that is not a CA: grpcio rejects its calls, and nghttp2 rejects
-  the handshake.
+- A client's certificate is signed by one in the CA file that is not a CA: nghttp2 rejects the handshake. grpcio rejects
+  its calls if the signer says CA:FALSE, but accepts them if the signer has no basic constraints.
 - A chain from a trusted CA has malformed policies, a wrong version, an unusual form of key, or a rare critical
   extension such as CRL distribution points: grpcio rejects it, and nghttp2 may accept it.
 - A CA's name constraints meet an IP address, a wildcard or a final dot: grpcio may reject the client, and nghttp2 may
