@@ -115,7 +115,6 @@ def guard(path: Path) -> AccessGuard:
     return AccessGuard(ReloadingValue(AccessFile(str(path))), None, AuditLog("a"))
 
 
-@pytest.mark.skipif(os.name == "nt", reason="Windows reports no time of change")
 def test_a_changed_file_is_reloaded_even_if_it_keeps_its_size_and_date(file: Path, monkeypatch) -> None:
     watched, before, old = ReloadingValue(AccessFile(str(file))), file.stat(), TOKENS[Role.ADMIN]
     file.chmod(before.st_mode)  # as a kubelet does periodically
