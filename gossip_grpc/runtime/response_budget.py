@@ -6,7 +6,8 @@ that finds no room builds nothing and waits, so waiting is free. Room is taken w
     used by the node + used by the call's lane + HEADROOM_FACTOR * size <= MAX_RESPONSE_BYTES
 
 A *lane* has one client's calls of one method on one connection. So a lane gets at most half, and large responses leave
-room for smaller ones. Waiting clients take turns. If none of them has got room for a while, slow readers lose theirs.
+room for smaller ones. Streams leave `UNARY_SHARE` besides, because other calls have short deadlines. Waiting clients
+take turns. If none of them has got room for a while, slow readers lose theirs.
 
 The code that builds a response finds its call's `Reservation` through the functions at the end. Without one, as for an
 embedded node's own calls, there is always room. This module does not depend on gRPC.
@@ -26,7 +27,7 @@ MAX_RESPONSE_BYTES = 64 << 20
 FREE_RESPONSE_BYTES = 4 << 10
 """A response up to this size needs no room. It counts as part of its call, which takes several times as much."""
 
-HEADROOM_FACTOR = 4
+HEADROOM_FACTOR, UNARY_SHARE = 4, 1 / 8
 
 CONTENDED_PATIENCE, PATIENCE = 3.0, 30.0
 """Seconds for which a reader may keep its room while another lane gets none, and while any call waits."""
@@ -63,12 +64,12 @@ class ResponseBudget:
         self._timer: asyncio.TimerHandle | None = None
         self._has_granted = False
 
-    def has_room(self, lane: Hashable, size: int) -> bool:
-        """Whether a lane may take `size` more bytes. For 0, whether it may start a call that cannot wait later."""
+    def has_room(self, call: Reservation, size: int) -> bool:
+        """Whether a call may take `size` more bytes. For 0, whether it may start although it cannot wait later."""
         if not size:
-            return 2 * self._lanes[lane] <= MAX_RESPONSE_BYTES
+            return 2 * self._lanes[call.lane] <= MAX_RESPONSE_BYTES
         headroom = min(HEADROOM_FACTOR * size, MAX_RESPONSE_BYTES // 2)
-        return self.used + self._lanes[lane] + headroom <= MAX_RESPONSE_BYTES
+        return self.used + self._lanes[call.lane] + headroom <= MAX_RESPONSE_BYTES * (1 - UNARY_SHARE * call.is_stream)
 
     def add_bytes(self, lane: Hashable, size: int) -> None:
         """Count bytes whether or not there is room, or release them with a negative size."""
@@ -125,12 +126,12 @@ class ResponseBudget:
         for lanes in self._waiting.values():
             for lane, waiters in lanes.items():
                 waiter, granted = next(iter(waiters.items()))
-                if lane not in self._lanes or self.has_room(lane, waiter.wanted):
+                if lane not in self._lanes or self.has_room(waiter, waiter.wanted):
                     return waiter, granted
         return None
 
     def _grant_next(self) -> bool:
-        if (found := self._find_next()) is None or not self.has_room(found[0].lane, found[0].wanted):
+        if (found := self._find_next()) is None or not self.has_room(found[0], found[0].wanted):
             return False
         waiter, granted = found
         self._remove_waiter(waiter.client, waiter.lane, waiter)
@@ -174,10 +175,12 @@ class Reservation:
         size: the bytes that the budget counts for it.
         reserved: the bytes of the responses that the call may build now.
         wanted: the bytes for which it must wait.
+        is_stream: whether the call streams its responses.
     """
 
     # These defaults are in the class, because most calls never change them.
     size = reserved = wanted = 0
+    is_stream = False
     _lane: Hashable = None
     _shared: bytes | None = None
     _task: asyncio.Task[Any] | None = None
@@ -192,14 +195,9 @@ class Reservation:
             self._lane = self.client, self.caller.peer(), self._method
         return self._lane
 
-    @property
-    def is_stream(self) -> bool:
-        """Whether an unread response is a stream's. Other calls are unbound once they have built their response."""
-        return self._task is not None
-
-    def bind_task(self) -> None:
+    def bind_task(self, *, is_stream: bool = True) -> None:
         """Make the functions of this module use this reservation in the current task."""
-        self._task = asyncio.current_task()
+        self._task, self.is_stream = asyncio.current_task(), is_stream
         _current.set(self)
 
     def unbind_task(self) -> None:
@@ -214,7 +212,7 @@ class Reservation:
         """Take room for responses of this size in all. Otherwise give up all room, and return False."""
         if size <= max(self.reserved, FREE_RESPONSE_BYTES) or self.caller is None:
             return True
-        if self.budget.has_room(self.lane, size - self.reserved):
+        if self.budget.has_room(self, size - self.reserved):
             self.reserved = size
             self._resize(size)
             return True
@@ -229,7 +227,7 @@ class Reservation:
 
     async def wait_for_room(self) -> None:
         """Wait for the room that `try_reserve` has not found. Without that, wait until the lane is within its half."""
-        if self.budget.has_room(self.lane, self.wanted):
+        if self.budget.has_room(self, self.wanted):
             self.take_wanted()
         else:
             await self.budget.wait_for_turn(self)

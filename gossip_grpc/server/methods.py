@@ -307,7 +307,7 @@ class MethodTable:
         while True:
             given = copy(request) if isinstance(request, Message) else request  # authorization narrows it in place
             if method.is_paged:  # for `require_room`, which is too costly for every small read
-                reservation.bind_task()
+                reservation.bind_task(is_stream=False)
             try:
                 data = encode(response := await self.handle_unary(name, given, caller))
                 has_written = method.can_conflict and not response.HasField("conflict")

@@ -145,6 +145,20 @@ async def test_the_unread_calls_of_one_connection_delay_no_other_call(engine, no
         assert node._servers.client_methods.calls[KV + "Get"] == 101  # noqa: SLF001
 
 
+@pytest.mark.parametrize("method", ["Get", "List"])
+async def test_stalled_streams_leave_room_for_other_calls(engine, node, method):  # noqa: F811
+    fill, subscribe, request = READS["events"]
+    await fill(node)
+    await fill_keys(node)
+    async with contextlib.AsyncExitStack() as stack:
+        *slow, fast = [await stack.enter_async_context(connect(node.client_address, window=1000)) for _ in range(11)]
+        for client in slow:
+            client.send(call(1, subscribe, request.SerializeToString()))
+        await until(lambda: len(node.running.clients.responses.unread) + count_waiters(node) == len(slow))
+        fast.send(call(1, method, GET) + window_update(1, 1 << 20))
+        assert (await fast.read_outcome(1), count_waiters(node) > 0) == ("OK", True)
+
+
 @pytest.mark.parametrize("kind", ["Get", "pipeline", "events"])
 async def test_slow_readers_lose_their_calls_while_another_client_waits(engine, node, monkeypatch, caplog, kind):  # noqa: F811
     monkeypatch.setattr(response_budget, "CONTENDED_PATIENCE", 0.3)
