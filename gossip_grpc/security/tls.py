@@ -166,6 +166,13 @@ class TrustCheck:
     def __init__(self, watched: ReloadingCredentials | None, max_age: float = 0.0) -> None:
         self._watched = watched
         self._grace = EXPIRY_GRACE_AGES * max_age or inf
+        self._first = watched.current.authorities if watched else b""
+
+    @property
+    def has_new_authorities(self) -> bool:
+        """Whether a CA file has changed, so that a rejected caller may have another certificate by now."""
+        current = self._watched.current if self._watched else None
+        return current is not None and not current.tokens and current.authorities != self._first
 
     def check(self, caller: Any) -> None:
         """Like `check_chain`, for a caller."""

@@ -172,8 +172,7 @@ async def test_a_pinned_client_cannot_call_with_a_certificate_that_it_has_signed
             await signed.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
 
 
-@pytest.mark.parametrize("engine", ["nghttp2"], indirect=True)
-async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(node, tmp_path):
+async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(engine, node, tmp_path):  # noqa: F811
     """Its library keeps the channel, and takes the new certificate for its next connection, as this relay does."""
     context = create_context(issue(SECOND_ROOT).save(tmp_path / "client.crt"), ssl.TLSVersion.TLSv1_3)
 
@@ -182,20 +181,33 @@ async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(nod
             while received := await reader.read(65_536):
                 writer.write(received)
 
+    relays = set()
+
     async def relay(reader, writer):
+        relays.add(writer)
         theirs = await asyncio.open_connection(*node.client_address.split(":"), ssl=context, server_hostname="node")
+        responses = asyncio.create_task(copy(theirs[0], writer))
         try:
-            await asyncio.gather(copy(reader, theirs[1]), copy(theirs[0], writer))
+            await copy(reader, theirs[1])
         finally:
             theirs[1].transport.abort()
+            await responses
+            relays.remove(writer)
 
     async with await asyncio.start_server(relay, "127.0.0.1") as server:
         async with grpc.aio.insecure_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}") as channel:
             await channel.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
             context = create_context(issue(ROOT).save(tmp_path / "client.crt"), ssl.TLSVersion.TLSv1_3)
             await remove_other_cas(node, tmp_path)
+            if engine == "grpcio":  # which cannot refuse a call so that gRPC repeats it
+                with pytest.raises(grpc.RpcError) as raised:
+                    await channel.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+                assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+                await until(lambda: channel.get_state() is not grpc.ChannelConnectivity.READY)
             await channel.unary_unary(KV + "Put")(put(key="renewed"), timeout=DEADLINE)
-        await until(lambda: not node._servers._open[0].group.connections)  # noqa: SLF001  the relay has ended
+        for writer in relays:  # a failed call keeps its connection open until it is collected
+            writer.transport.abort()
+        await until(lambda: not relays)
 
 
 @pytest.mark.parametrize("engine", ["grpcio"], indirect=True)

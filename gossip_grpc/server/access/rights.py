@@ -47,6 +47,7 @@ from gossip_grpc.security.access import (
 )
 from gossip_grpc.security.sources import ReloadingCredentials, ReloadingValue
 from gossip_grpc.security.tls import TrustCheck, read_chain
+from gossip_grpc.server.access.closing import ConnectionCloser
 from gossip_grpc.server.methods import Caller, RpcMethod, token_of
 from gossip_grpc.watch.views import is_token_for_topics
 
@@ -58,6 +59,9 @@ AUDIT_LOG_PERIOD = 10.0
 
 MAX_AUDIT_LINES = 1_000
 """Maximum audit log lines per period, separately for admin calls and for rejections."""
+
+CLOSE_DELAY = 0.1
+"""Seconds for which the connection of a withdrawn certificate stays open, so that its client gets the reason."""
 
 _MAX_NAMED_PREFIXES = 5
 """Maximum prefixes listed in an error."""
@@ -293,22 +297,33 @@ class AccessGuard:
         self._credentials = credentials
         self._trust = TrustCheck(credentials, max_age)
         self._audit = audit
+        self._closer = ConnectionCloser(CLOSE_DELAY)
 
     def admit(self, method: RpcMethod, caller: Caller) -> None:
         """Authenticate a caller before its request is read.
 
         Raises:
-            LocalError: the caller is unknown (UNAUTHENTICATED).
+            LocalError: the caller is unknown (UNAUTHENTICATED), or must reconnect with another certificate.
         """
         if check_for(method.name) is _allow_anonymous:
             return
         try:
-            self._trust.check(caller)
+            self._check_certificate(caller)
             if self._access is not None:
                 self._find_rights(caller)
         except LocalError as error:
             self._audit.log_rejection("", _caller_host(caller), _short_method_name(method.name), str(error))
             raise
+
+    def _check_certificate(self, caller: Caller) -> None:
+        try:
+            self._trust.check(caller)
+        except LocalError as error:
+            if not self._trust.has_new_authorities:
+                raise
+            # A stock client keeps its connection after any error, and shows a renewed certificate only on the next one.
+            self._closer.close_soon(caller.peer())
+            raise NotReadyError(str(error)) from None
 
     def authorize(self, method: RpcMethod, request: Any, caller: Caller) -> None:
         """Authorize a request, and narrow it if it asks for more than the caller may read.
