@@ -114,8 +114,12 @@ class AccessList:
         self._anyone = anyone
         self._warnings = warnings
 
-    def list_warnings(self, path: str, *, sees_certificates: bool) -> list[str]:
-        """Return the file's warnings at a node that requests client certificates, or at one that does not."""
+    def list_warnings(self, path: str, *, sees_certificates: bool, issuers: Iterable[str] = ()) -> list[str]:
+        """Return the file's warnings at a node that requests client certificates, or at one that does not.
+
+        Args:
+            issuers: the names of the trusted certificates that can issue others.
+        """
         found = list(self._warnings[:MAX_WARNINGS])
         if len(self._warnings) > MAX_WARNINGS:
             found.append(f"{len(self._warnings) - MAX_WARNINGS} more warnings are left out")
@@ -123,6 +127,12 @@ class AccessList:
             found.append(
                 f"the entries with a certificate, such as {next(iter(self._certificates))!r}, have no effect, because "
                 "the node requests no client certificates; set client_tls_ca, or use tokens"
+            )
+        # No rejection, because the owner of a home-made CA may also be a client.
+        if name := next((each for each in issuers if _normalize_name(each) in self._certificates), ""):
+            found.append(
+                f"the certificate of {name!r} is in client_tls_ca without CA:FALSE, so that client may be able to "
+                "issue itself the certificate of any other; create it again with basicConstraints=CA:FALSE"
             )
         return [f"{path}: {warning}" for warning in found]
 

@@ -49,6 +49,13 @@ def find_trust_end(authorities: bytes, leaf: bytes, *issuers: bytes) -> float:
     return best
 
 
+def list_issuer_names(authorities: bytes) -> list[str]:
+    """Return the names by which an access file knows the trusted certificates that can issue others."""
+    issuers = [each for each in _parse_authorities(authorities) if each.is_ca is not False]
+    names = [name for each in issuers for name in [*each.dns_names, *each.uris] or each.common_names]
+    return [name.decode(errors="replace") for name in names]
+
+
 def _parse_certificates(pem: bytes) -> list[Certificate]:
     found = []
     for block in _PEM_BLOCK.findall(pem):

@@ -24,6 +24,7 @@ from tests.server.http2.test_certificates import (
     CERTIFICATES,
     IS_CA,
     PEM,
+    PINNED,
     PINNED_NON_CA,
     ROOT,
     SECOND_ROOT,
@@ -170,6 +171,19 @@ async def test_a_pinned_client_cannot_call_with_a_certificate_that_it_has_signed
         await own.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
         with pytest.raises(grpc.RpcError):
             await signed.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+
+
+async def test_a_node_warns_of_a_pinned_client_that_can_issue_certificates(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.01)
+    entries = (f'[[client]]\ncertificate = "{name}"\nrole = "read"\n' for name in ("no CA", "pinned"))
+    (access := tmp_path / "access.toml").write_text("".join(entries))
+    (ca := tmp_path / "ca.crt").write_bytes(ROOT.pem + PINNED_NON_CA.pem)
+    cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
+    async with Node(config(access_file=str(access), client_tls_ca=str(ca), client_tls_cert=cert, client_tls_key=key)):
+        ca.write_bytes(ROOT.pem + PINNED_NON_CA.pem + PINNED.pem)
+        await until(lambda: "without CA:FALSE" in caplog.text)
+    assert "'pinned' is in client_tls_ca" in caplog.text
+    assert "'no CA'" not in caplog.text
 
 
 async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(engine, node, tmp_path):  # noqa: F811

@@ -56,12 +56,16 @@ class Certificates:
                 self._log_flaws(watched, names)
 
     def _log_access_warnings(self) -> None:
-        if self.access is not None:
-            sees_certificates = self.clients is not None and self.clients_have_certificates
-            for warning in self.access.current.list_warnings(
-                _name_files(self.access), sees_certificates=sees_certificates
-            ):
-                self._log.warning("a setting may be wrong", what=warning)
+        if self.access is None:
+            return
+        clients, issuers = self.clients if self.clients_have_certificates else None, []
+        if clients is not None:
+            from gossip_grpc.security.chains import list_issuer_names  # noqa: PLC0415  cryptography is slow to import
+
+            issuers = list_issuer_names(clients.current.authorities)
+        path = _name_files(self.access)
+        for warning in self.access.current.list_warnings(path, sees_certificates=clients is not None, issuers=issuers):
+            self._log.warning("a setting may be wrong", what=warning)
 
     def _log_flaws(self, watched: ReloadingCredentials, peer_names: tuple[str, ...]) -> None:
         """Warn of files that a reload would reject. The node starts anyway, because some callers may accept them."""
@@ -88,7 +92,7 @@ class Certificates:
             reloaded, errors = await asyncio.to_thread(reload_together, followed)
             for files in dict.fromkeys(map(_name_files, reloaded)):  # peers and clients may share files
                 self._log.info("reloaded security files", files=files)
-            if self.access in reloaded:
+            if self.access in reloaded or self.clients in reloaded:
                 self._log_access_warnings()
             if self.peers in reloaded:
                 on_renewed()
