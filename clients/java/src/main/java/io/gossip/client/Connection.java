@@ -34,7 +34,8 @@ final class Connection {
 
   private static final Duration CHECK_INTERVAL = Duration.ofMillis(200);
   private static final Duration MIN_STAY = Duration.ofSeconds(5);
-  private static final int MIN_DIALS_PER_ROUND = 3; // one address may lead to several nodes
+  private static final int DIALS_OF_ONE_ADDRESS = 3; // in a round, because that address may lead to several nodes
+  private static final Duration WARM_UP = Duration.ofSeconds(5);
   private static final Duration RELOAD_INTERVAL = Duration.ofSeconds(1);
 
   /** Runs the search, the streams and the listeners. It is never shut down, because listeners must still learn of the close. */
@@ -45,6 +46,7 @@ final class Connection {
   private final Credentials credentials;
   private final List<Link> candidates = new ArrayList<>();
   private final List<Link> retired = new ArrayList<>();
+  private final Deadline warmAt;
   private final Map<String, GossipException> problems = new LinkedHashMap<>(); // of this search, by address
   private volatile Link current;
   private Credentials.Identity unaccepted; // the last one about which the client has warned
@@ -60,6 +62,7 @@ final class Connection {
     this.settings = settings;
     credentials = new Credentials(settings);
     candidates.add(dial(credentials.current())); // here, so that the application gets the error of an unusable file
+    warmAt = Times.after(WARM_UP);
     threads.execute(this::run);
   }
 
@@ -219,7 +222,9 @@ final class Connection {
       recordProblem(candidate.address, candidate.problem());
       discard(candidate);
     }
-    if (!nextDial.isExpired() || (!candidates.isEmpty() && !stagger.isExpired())) {
+    // The first connection of a JVM loads classes for seconds, and should not lose against a less preferred address for that.
+    boolean isCold = current == null && !warmAt.isExpired();
+    if (!nextDial.isExpired() || (!candidates.isEmpty() && (isCold || !stagger.isExpired()))) {
       return;
     }
     if (current != null && current.hasRejected && round() > 0) { // no other node is better, until the next rejection
@@ -251,7 +256,7 @@ final class Connection {
   }
 
   private int round() {
-    return dials / Math.max(settings.addresses().size(), MIN_DIALS_PER_ROUND);
+    return dials / (settings.addresses().size() > 1 ? settings.addresses().size() : DIALS_OF_ONE_ADDRESS);
   }
 
   /** The addresses in order of preference. That of the current link comes last, but a healthy link is renewed at its own. */
@@ -272,8 +277,7 @@ final class Connection {
     try {
       return new Link(address, settings, identity, current == null ? null : current.cluster(), this::wake);
     } finally {
-      // The first connection of a JVM loads classes for seconds, and should not lose against a less preferred address for that.
-      stagger = Times.after(Duration.ofSeconds(current == null ? 5 : 1 + Math.min(round(), 3)));
+      stagger = Times.after(Duration.ofSeconds(1 + Math.min(round(), 3)));
       nextDial = Times.after(round() == 0 ? Duration.ZERO : Times.backoff(round(), Duration.ofSeconds(isUp() || isRefused() ? 4 : 1)));
     }
   }

@@ -88,9 +88,14 @@ public final class GossipException extends StatusRuntimeException {
     return reason().isEmpty() ? !isPermanent() && !isUnstarted() : Set.of("OUTCOME_UNKNOWN", "NOT_ON_DISK", "INTERNAL").contains(reason());
   }
 
-  /** Whether a grpcio server has stopped before it started the call (grpc/grpc#41785). */
+  /** Whether a call has provably not run, although it was given to a connection. */
   boolean isUnstarted() {
-    return getStatus().getCode() == Status.Code.CANCELLED && "CANCELLED".equals(getStatus().getDescription());
+    String description = String.valueOf(getStatus().getDescription());
+    return switch (getStatus().getCode()) {
+      case CANCELLED -> description.equals("CANCELLED"); // from the queue of a grpcio server that stops (grpc/grpc#41785)
+      case UNAVAILABLE -> description.contains("HTTP/2 error code: REFUSED_STREAM"); // gRPC repeats such a call only once
+      default -> false;
+    };
   }
 
   /** Whether a retry would fail in the same way, until the request or the configuration changes. */

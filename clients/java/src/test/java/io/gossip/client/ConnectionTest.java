@@ -1,0 +1,89 @@
+package io.gossip.client;
+
+import static org.junit.jupiter.api.Assertions.assertEquals;
+import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertTrue;
+
+import io.gossip.v1.ClusterServiceGrpc;
+import io.gossip.v1.ClusterServiceWatchNodeRequest;
+import io.gossip.v1.ClusterServiceWatchNodeResponse;
+import io.gossip.v1.KeyValueServiceDeleteRequest;
+import io.gossip.v1.KeyValueServiceDeleteResponse;
+import io.gossip.v1.KeyValueServiceGrpc;
+import io.gossip.v1.SyncStatus;
+import io.grpc.Server;
+import io.grpc.Status;
+import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
+import io.grpc.stub.StreamObserver;
+import java.io.IOException;
+import java.net.InetAddress;
+import java.net.InetSocketAddress;
+import java.net.ServerSocket;
+import java.time.Duration;
+import java.util.concurrent.atomic.AtomicInteger;
+import org.junit.jupiter.api.AfterEach;
+import org.junit.jupiter.api.BeforeEach;
+import org.junit.jupiter.api.Test;
+import org.junit.jupiter.api.Timeout;
+
+/** A client that starts during an outage. The only node that responds is not in sync, and the other addresses are silent. */
+@Timeout(120)
+class ConnectionTest {
+  private final AtomicInteger dials = new AtomicInteger();
+  private Server survivor;
+  private ServerSocket silent;
+
+  @BeforeEach
+  void start() throws IOException {
+    silent = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
+    survivor = NettyServerBuilder.forAddress(new InetSocketAddress(InetAddress.getLoopbackAddress(), 0))
+        .addService(new ClusterServiceGrpc.ClusterServiceImplBase() {
+          @Override
+          public void watchNode(ClusterServiceWatchNodeRequest request, StreamObserver<ClusterServiceWatchNodeResponse> responses) {
+            dials.incrementAndGet();
+            responses.onNext(ClusterServiceWatchNodeResponse.newBuilder().setNodeId("a").setIsReady(true)
+                .setSyncStatus(SyncStatus.SYNC_STATUS_ISOLATED).setTimeout(Times.toMessage(Duration.ofHours(1))).build());
+          }
+        })
+        .addService(new KeyValueServiceGrpc.KeyValueServiceImplBase() {
+          @Override
+          public void delete(KeyValueServiceDeleteRequest request, StreamObserver<KeyValueServiceDeleteResponse> responses) {
+            responses.onNext(KeyValueServiceDeleteResponse.newBuilder().setFound(true).build());
+            responses.onCompleted();
+          }
+        }).build().start();
+  }
+
+  @AfterEach
+  void stop() throws IOException {
+    survivor.shutdownNow();
+    silent.close();
+  }
+
+  private GossipClient connectAfter(int silentAddresses, Duration timeout) {
+    String addresses = ("127.0.0.1:" + silent.getLocalPort() + ",").repeat(silentAddresses) + "127.0.0.1:" + survivor.getPort();
+    return GossipClient.builder().addresses(addresses.split(",")).timeout(timeout).build();
+  }
+
+  @Test
+  void onlyTheFirstSilentAddressGetsTimeToLoadClasses() {
+    try (var client = connectAfter(6, Duration.ofSeconds(29))) { // less than 5 s for each
+      assertTrue(client.delete("key"));
+    }
+  }
+
+  @Test
+  void aDegradedNodeIsUsedOnceBothAddressesWereDialled() {
+    try (var client = connectAfter(1, Duration.ofMinutes(1))) {
+      assertTrue(client.delete("key"));
+      assertEquals(1, dials.get());
+    }
+  }
+
+  @Test
+  void onlyARefusedStreamHasProvablyNotRun() {
+    var reset = "RST_STREAM closed stream. HTTP/2 error code: ";
+    assertFalse(GossipException.from(Status.UNAVAILABLE.withDescription(reset + "REFUSED_STREAM").asException()).mayHaveTakenEffect());
+    assertTrue(GossipException.from(Status.UNAVAILABLE.withDescription(reset + "NO_ERROR").asException()).mayHaveTakenEffect());
+  }
+}
