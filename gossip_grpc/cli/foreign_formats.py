@@ -13,7 +13,11 @@ _GZIP_MAGIC, _ZIP_MAGIC = b"\x1f\x8b", b"PK\x03\x04"
 
 # jq gets only strings to pass on, because it would round a number.
 # With `flags`, an entry counts as Consul's: its base64 value becomes text, or bytes if it is not UTF-8.
-_FROM_ETCD = "jq '.kvs[] | {key: (.key | @base64d), flags: 0, value}' FILE"
+# jq would replace the invalid bytes of a key, so that different keys overwrite each other.
+_FROM_ETCD = (
+    """jq 'if any(.kvs[].key; . != (@base64d | @base64)) then error("a key is not UTF-8") """
+    "else .kvs[] | {key: (.key | @base64d), flags: 0, value} end' FILE"
+)
 _FROM_CONSUL_API = "jq '.[] | {key: .Key, flags: 0, value: .Value}' FILE"
 _FROM_CONSUL_IMPORT = "jq '(arrays[] // objects) + {flags: 0}' FILE"
 

@@ -204,6 +204,19 @@ async def test_an_env_file_is_named_without_a_converter_that_would_garble_it(nod
     assert (refused.exit_code, "KEY=VALUE" in refused.stderr, "|" in refused.stderr) == (2, True, False)
 
 
+@pytest.mark.real
+async def test_the_conversion_from_etcd_rejects_a_key_that_it_would_garble(node, tmp_path):
+    export = json.dumps({**ETCD, "kvs": [*ETCD["kvs"], {"key": b64encode(b"app/\xff").decode(), "value": encode("v")}]})
+    [converter] = re.findall(r"`([^`]*) \| gossip-grpc kv load -[^`]*`", (await load(node, export)).stderr)
+    if not shutil.which("jq"):
+        pytest.skip("jq is missing")
+    (tmp_path / "FILE").write_bytes(export.encode())
+    done = await asyncio.to_thread(
+        subprocess.run, ["sh", "-c", converter], cwd=tmp_path, timeout=60, capture_output=True
+    )
+    assert (done.returncode, done.stdout, b"not UTF-8" in done.stderr) == (5, b"", True)
+
+
 async def test_the_conversion_from_etcd_says_that_it_drops_leases(node):
     assert "a key with a lease gets no TTL" in (await load(node, FOREIGN["etcdctl"])).stderr
 
