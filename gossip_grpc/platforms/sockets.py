@@ -8,7 +8,7 @@ import socket
 import stat
 import struct
 import sys
-from collections.abc import Container, Sequence
+from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
@@ -79,6 +79,29 @@ def measure_abandonment(connection: socket.socket | None) -> float:
 
 def shut_down_connections(peers: Container[tuple[str, int]]) -> None:
     """End this process's TCP connections to some addresses, which a library owns. Windows cannot list them."""
+    _shut_down_sockets(lambda each: _normalize_name(each.getpeername()) in peers)
+
+
+def shut_down_accepted_connections(listeners: Container[str | tuple[str, int]]) -> None:
+    """Like `shut_down_connections`, for those that were accepted at some numeric addresses or absolute paths."""
+
+    def is_accepted(each: socket.socket) -> bool:
+        each.getpeername()  # fails for a listening socket
+        if isinstance(name := _normalize_name(each.getsockname()), str):
+            return bool(name) and os.path.realpath(name) in listeners
+        return any((host, name[1]) in listeners for host in (name[0], "0.0.0.0", "::"))  # noqa: S104  binds nothing
+
+    _shut_down_sockets(is_accepted)
+
+
+def _normalize_name(name: Any) -> str | tuple[str, int]:
+    """Return a socket's host and port, or its path; the empty string if it has neither."""
+    if isinstance(name, tuple):
+        return str(name[0]).removeprefix("::ffff:"), name[1]
+    return name if isinstance(name, str) else ""
+
+
+def _shut_down_sockets(is_chosen: Callable[[socket.socket], bool]) -> None:
     descriptors: list[int] = []
     with suppress(OSError):
         descriptors = list(map(int, os.listdir("/proc/self/fd" if sys.platform == "linux" else "/dev/fd")))  # noqa: PTH208
@@ -89,8 +112,7 @@ def shut_down_connections(peers: Container[tuple[str, int]]) -> None:
             # With this type, Python leaves the descriptor's blocking mode alone.
             borrowed = socket.socket(type=socket.SOCK_STREAM | getattr(socket, "SOCK_NONBLOCK", 0), fileno=descriptor)
             try:
-                peer = borrowed.getpeername()
-                if isinstance(peer, tuple) and (str(peer[0]).removeprefix("::ffff:"), peer[1]) in peers:
+                if is_chosen(borrowed):
                     borrowed.shutdown(socket.SHUT_RDWR)
             finally:
                 borrowed.detach()

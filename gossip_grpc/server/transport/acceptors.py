@@ -12,6 +12,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import errno
+import os
 import socket
 from collections.abc import Callable, Sequence
 from functools import partial
@@ -21,12 +22,15 @@ import grpc
 import grpc.aio
 
 from gossip_grpc.config import addresses
-from gossip_grpc.platforms.sockets import allow_port_sharing
+from gossip_grpc.platforms.sockets import allow_port_sharing, shut_down_accepted_connections
 from gossip_grpc.runtime.sockets import listening_socket
 from gossip_grpc.security import ReloadingCredentials, tls
 
 IMBALANCE_MARGIN = 1.25
 """Each server gets this multiple of its share of a listener's connections, because they are assigned at random."""
+
+CLOSE_TIMEOUT = 0.5
+"""Seconds after the grace period in which gRPC may close its connections by itself."""
 
 _CONNECTION_LIMIT = "grpc.max_allowed_incoming_connections"
 
@@ -48,6 +52,7 @@ class Acceptors:
         # OpenTelemetry and Sentry patch `grpc.aio.server`, and their interceptors break handlers that write.
         create = tls.find_unpatched_factories("grpc.aio._server", "server").server
         self._servers: list[grpc.aio.Server] = [create(options=own) for _ in range(count)]
+        self._bound: set[str | tuple[str, int]] = set()
 
     def bind(self, address: str, certificates: ReloadingCredentials | None = None, *, mutual: bool = True) -> int:
         """Listen on an address, and return its port.
@@ -66,6 +71,7 @@ class Acceptors:
             else None
         )
         if addresses.is_socket(address):
+            self._bound = {os.path.realpath(address.removeprefix(addresses.SOCKET))}
             return self._bind_servers(address, create_credentials)
         # gRPC succeeds if it can bind any address of a host, and shared ports never conflict. Plain sockets do.
         host, port = addresses.parse(address)
@@ -73,12 +79,14 @@ class Acceptors:
             claims = claim_port(stack, host, port, listens=len(self._servers) > 1)
             if len(self._servers) == 1:
                 stack.close()
-                return self._bind_servers(address, create_credentials)
-            # The claims stay until the servers listen, so that only one of two nodes succeeds if they start together.
-            for claimed, claim in claims.items():
-                allow_port_sharing(claim)
-                port = self._bind_servers(addresses.join(claimed, claim.getsockname()[1]), create_credentials)
-            return port
+                port = self._bind_servers(address, create_credentials)
+            else:
+                # The claims stay until the servers listen, so that only one of two starting nodes succeeds.
+                for claimed, claim in claims.items():
+                    allow_port_sharing(claim)
+                    port = self._bind_servers(addresses.join(claimed, claim.getsockname()[1]), create_credentials)
+        self._bound = {(claimed, port) for claimed in claims}
+        return port
 
     def _bind_servers(self, address: str, create_credentials: Callable[[], grpc.ServerCredentials] | None) -> int:
         if create_credentials is None:
@@ -99,7 +107,15 @@ class Acceptors:
 
     async def stop(self, grace: float | None) -> None:
         """Close the port. Calls in progress get `grace` seconds to finish."""
-        await asyncio.gather(*(server.stop(grace) for server in self._servers))
+        # gRPC closes a connection only after its last write, which never ends if the other process is frozen.
+        # unsupervised: it ignores every error of a socket
+        closing = asyncio.get_running_loop().call_later(
+            (grace or 0.0) + CLOSE_TIMEOUT, shut_down_accepted_connections, self._bound
+        )
+        try:
+            await asyncio.gather(*(server.stop(grace) for server in self._servers))
+        finally:
+            closing.cancel()
 
 
 def claim_port(stack: contextlib.ExitStack, host: str, port: int, *, listens: bool) -> dict[str, socket.socket]:
