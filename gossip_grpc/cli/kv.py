@@ -237,8 +237,8 @@ def list_entries(settings: SharedOptions, prefix: str, separator: str, keys_only
                 for key, is_folder, entry in found
             )
         elif keys_only:
-            for one in found:
-                show.print_raw(one.key.encode() + b"\n")
+            for one in found:  # a script would take the second line of a key for another key
+                show.print_raw(one.key.replace("\n", r"\n").replace("\r", r"\r").encode() + b"\n")
         else:
             rows = (
                 (
