@@ -655,7 +655,10 @@ class Config:
         if unknown := overrides.keys() - {*SETTINGS, *REMOVED_SETTINGS}:
             raise TypeError(f"unexpected keyword argument: {parsing.unknown_name_message(min(unknown), SETTINGS)}")
         loaded = load(flags={}, environ=os.environ, file=None, arguments=overrides)
-        for warning in (*loaded.retired, *loaded.warnings):
+        warnings, source = [*loaded.retired, *loaded.warnings], loaded.sources["client_engine"]
+        if loaded.config.client_engine != "grpcio" and not source.startswith(f"environment {DEFAULTS_PREFIX}"):
+            warnings.append(f"client_engine ({source}): has no effect in an embedded node, which always uses grpcio")
+        for warning in warnings:
             logging.getLogger("gossip_grpc").warning("a setting may be wrong: %s", warning)
         return loaded.config
 

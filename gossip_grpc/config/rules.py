@@ -135,7 +135,7 @@ class DirectoryPath:
 
     def check(self, value: object) -> object:
         """Reject other types, and text that is unlikely to be a path."""
-        text = _require_string(value)
+        text = _require_string(os.fspath(value) if isinstance(value, os.PathLike) else value)
         if not text.isprintable():
             if re.match("[A-Za-z]:", text):  # such as "C:\temp"
                 raise ValueError("a backslash was read as an escape; double it, or use forward slashes")

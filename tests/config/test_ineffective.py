@@ -72,6 +72,20 @@ def test_from_env_reads_all_sources_and_logs_their_warnings(tmp_path, monkeypatc
         Config.from_env(nodeid="b")
 
 
+@pytest.mark.parametrize(
+    ("variable", "warns"), [("GOSSIP_CLIENT_ENGINE", True), ("DEFAULT_GOSSIP_CLIENT_ENGINE", False)]
+)
+def test_from_env_warns_of_a_chosen_engine(variable, warns, monkeypatch, caplog) -> None:
+    monkeypatch.setenv(variable, "nghttp2")
+    Config.from_env()
+    assert ("has no effect in an embedded node" in caplog.text) == warns
+
+
+def test_from_env_takes_a_path_like_its_text(tmp_path) -> None:
+    found = Config.from_env(data_dir=tmp_path, access_file=tmp_path / "access.toml")
+    assert found == Config.from_env(data_dir=str(tmp_path), access_file=str(tmp_path / "access.toml"))
+
+
 def list_access_warnings(text: str) -> list[str]:
     return parse_access_file("access.toml", text).list_warnings("access.toml", sees_certificates=True)
 
