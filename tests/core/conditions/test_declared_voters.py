@@ -59,7 +59,7 @@ def test_a_site_begins_only_with_all_listed_nodes():
     for name in ("n1", "n2"):
         error = reject(world, name)
         assert error.reason == Reason.NO_MAJORITY
-        assert "needs the disks of n3" in str(error)
+        assert "lacks the disks of n3" in str(error)
         assert "members forget --absent" in describe_problems(world, name)
     act(world, "restart n3")
     assert finish(world, 40.0) == [ACKNOWLEDGED]
@@ -121,7 +121,16 @@ def test_new_disks_are_no_quorum_even_with_all_names():
     world = play(f"{DECLARED}; {wipe(3, 'n2', 'n3')}", 20.0)
     for name in NAMES:
         assert update_now(world, name) == Reason.NO_MAJORITY
-        assert "needs the disks of n2, n3" in describe_problems(world, name)
+        assert "lacks the disks of n2, n3" in describe_problems(world, name)
+
+
+def test_the_advice_is_to_start_a_stopped_voter_before_forgetting_a_lost_one():
+    world = play(f"{DECLARED}; at 3s crash n2 disk; {wipe(3, 'n3')}", 20.0)
+    advice = "lacks the disks of n2, n3. Start each node that still has its disk, which may be enough"
+    assert advice in describe_problems(world, "n1")
+    act(world, "restart n2")
+    world.run_until(world.now + 10.0)
+    assert update_now(world, "n1") == ACKNOWLEDGED
 
 
 def test_a_voter_that_drops_the_setting_keeps_voting_until_all_have_dropped_it():
@@ -162,7 +171,7 @@ def test_a_worker_without_the_setting_stops_obeying_once_the_reaped_voters_are_f
     lost = "; ".join(f"at 10s crash {name}" for name in NAMES)
     joins = "; ".join(f"at 2s join n{number} lenient" for number in (4, 5, 6))
     world = play(f"{DECLARED.replace('=2s', '=2s reap=20s')}; {joins}; {lost}", 60.0)
-    assert "needs the disks of n1, n2, n3" in str(reject(world, "n5"))
+    assert "lacks the disks of n1, n2, n3" in str(reject(world, "n5"))
     act(world, "forget-absent n5")
     world.run_until(70.0)
     assert [update_now(world, name) for name in ("n4", "n5", "n6")] == [ACKNOWLEDGED] * 3
@@ -234,7 +243,7 @@ def test_a_vote_survives_a_crash_after_each_commit_at_a_new_address():
 def test_a_restored_backup_has_no_vote():
     world = play(f"{DECLARED}; at 2s snapshot n1; at 3s crash n1; at 3s crash n2 disk; at 4s restore n1", 20.0)
     assert update_now(world, "n3") == Reason.NO_MAJORITY
-    assert "needs the disks of n1, n2" in describe_problems(world, "n1")
+    assert "lacks the disks of n1, n2" in describe_problems(world, "n1")
 
 
 # Rule 4
