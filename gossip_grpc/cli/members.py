@@ -22,6 +22,7 @@ from gossip_grpc.cli.base import (
 )
 from gossip_grpc.cli.handlers import handle_members, parse_tag_pairs, tag_option
 from gossip_grpc.cli.long_running import long_running
+from gossip_grpc.errors import MemberNotFoundError
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Explanation, Member, MemberEvent, Monitor
@@ -299,7 +300,11 @@ def forget(settings: SharedOptions, node: str | None, *, absent: bool) -> None:
     with settings.client() as client:
         names = _list_absent_members(client) if node is None else [node]
         for name in names:
-            client.forget(name)
+            try:
+                client.forget(name)
+            except MemberNotFoundError:
+                if not absent:  # a voter that was forgotten earlier stays absent until the other ones are forgotten
+                    raise
             if not settings.json:
                 click.echo(f"{show.format_cell(name)} is forgotten")
     if settings.json:

@@ -29,3 +29,21 @@ async def test_the_last_voter_writes_again_once_the_stopped_ones_are_forgotten(a
             done = await run("members", "forget", argument, "--address", last.client_address)
             assert "is forgotten" in done.stdout, done.output
         await last.kv.create("k", "v")
+
+
+async def test_absent_succeeds_after_a_voter_was_forgotten_by_name(tmp_path):
+    settings, nodes = {"strict_conditions": "on", "initial_voters": ("n0", "n1", "n2")}, []
+    async with AsyncExitStack() as stack:
+        for name in "n0", "n1", "n2":
+            node = Node(config(name, *nodes[:1], data_dir=str(tmp_path / name), **settings))
+            nodes.append(await stack.enter_async_context(node))
+        await settle(*nodes)
+        await until(lambda: all(node.engine.conditions.rules.has_vote() for node in nodes))
+        last = nodes[0]
+        for node in nodes[1:]:
+            await node.stop()
+        await until(lambda: last.engine.conditions.rules.list_missing_voters() == ["n1", "n2"])
+        await last.forget("n2")
+        done = await run("members", "forget", "--absent", "--address", last.client_address)
+        assert (done.exit_code, done.stdout) == (0, "n1 is forgotten\nn2 is forgotten\n"), done.output
+        await last.kv.create("k", "v")
