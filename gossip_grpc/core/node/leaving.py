@@ -21,7 +21,7 @@ LEAVE_TIMEOUT = 3.0
 """Seconds after which a leaving node stops, even without acknowledgements."""
 
 VOTER_RETIREMENT_TIMEOUT = 30.0
-"""The same after `leave --wait` with strict conditions. A voter that stops in mid-change leaves its site no quorum."""
+"""The same after `leave --wait`, while the node is needed as a voter. A stop in mid-change costs the quorum."""
 
 REQUIRED_LEAVE_ACKS = 2
 """Remaining peers that must hold all of a leaving node's data before it stops, or all peers if there are fewer."""
@@ -53,14 +53,15 @@ class Handover:
         self.acks: set[str] = set()
         self._record = record
         self._held = held
-        self._deadline = now + (VOTER_RETIREMENT_TIMEOUT if is_retiring_voter else LEAVE_TIMEOUT)
+        self._ack_deadline = now + LEAVE_TIMEOUT
+        self._deadline = now + VOTER_RETIREMENT_TIMEOUT if is_retiring_voter else self._ack_deadline
         self._next_retry = now + LEAVE_RETRY_INTERVAL
         self._settlements: dict[str, PushRequest] = {}  # unanswered, by peer
 
     def is_finished(self, peers: int, now: float, *, is_needed: bool = False) -> bool:
         """Whether the node may stop, given the number of reachable peers, and whether it `is_needed` as a voter."""
         is_handed_over = len(self.acks) >= min(REQUIRED_LEAVE_ACKS, peers) and not self._settlements
-        return (is_handed_over and not is_needed) or now >= self._deadline
+        return ((is_handed_over or now >= self._ack_deadline) and not is_needed) or now >= self._deadline
 
     def take_retry(self, now: float) -> bool:
         """Return whether a retry is due, and if so schedule the next one."""

@@ -428,3 +428,9 @@ def test_a_new_branch_needs_only_one_of_its_seeds_at_the_office():
     world = play(f"{STRICT} profile=wan; {sites}; {outage}; at 30s create n4 name", 36.0)
     assert world.hosts["n4"].engine.conditions.rules.guess.lacks_most_seeds()
     assert world.conditions.outcomes == [ACKNOWLEDGED]
+
+
+def test_a_retiring_voter_that_is_not_needed_does_not_wait_for_a_member_with_a_failing_disk():
+    faults = "at 1s update n1 list; at 10s disk n2 failing; at 10s n2 put k v; at 11s retire n3 30s"
+    world = play(f"{STRICT}; at 0s disk n1 2ms; at 0s disk n2 2ms; at 0s disk n3 2ms; {faults}", 18.0)
+    assert [host.name for host in world.live_hosts()] == ["n1", "n2"]
