@@ -5,7 +5,8 @@ vector as the `required` writes. Every later page waits for them, as a read wait
 lowered to its last write of the listed data, because a node that crashes usually takes some other writes with it.
 
 If it takes some of the listed data too, no node can ever satisfy the token. A node that lacks only those last writes
-therefore continues, with a warning. A node that was out of sync at the first page may lack far more, and does not.
+therefore continues, with a warning, once the other members have shown that they lack them too (core/sync/witnesses.py).
+A node that was out of sync at the first page may lack far more, and does not.
 
 Nodes up to 0.10.0 read all of a token's payload as the position. The vector therefore follows the position after a
 NUL, where it sorts before the next item, and a listing can move between releases during an upgrade.
@@ -15,6 +16,7 @@ from __future__ import annotations
 
 import base64
 from contextlib import suppress
+from functools import partial
 from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
@@ -25,6 +27,7 @@ from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.replica.session import Session
+from gossip_grpc.core.sync.witnesses import sync_with_witnesses
 from gossip_grpc.errors import BehindError, LocalError, LostError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.peers.driver import Driver
@@ -104,6 +107,7 @@ class PageTokens:
         self._sessions = sessions
         self._started_at = driver.now()
         self._now = driver.now
+        self._step = driver.step
         self._limiter = LogRateLimiter(again=LOG_PERIOD, most=MAX_LOGGED_WRITERS)
 
     async def admit_token(self, scope: str, token: str) -> PageStart:
@@ -138,26 +142,31 @@ class PageTokens:
 
     async def _wait_for_writes(self, writes: Session, first_page_time: float) -> bool:
         """Return True once this node has the writes, or False if the listing continues without some."""
-        store, missing = self._engine.store, writes.complete
+        engine, store, missing, has_witnesses = self._engine, self._engine.store, writes.complete, False
+        then, began = first_page_time - store.wall_offset, self._now()
         for _ in range(CATCH_UP_ATTEMPTS):
             with suppress(BehindError, LostError):  # clients would take these for errors about their own session
                 await self._sessions.wait(writes, CATCH_UP_TIMEOUT)
                 return True
             missing = writes.missing_from(store.coverage).complete
             knows_writers = all(store.coverage.sequence(end.origin) for end in missing)
-            if not (knows_writers and self._was_in_sync(first_page_time)):
+            if not (knows_writers and self._was_in_sync(then)):
                 raise _incomplete_error("lacks writes that the node of the first page had")
-            if all(self._has_failed(end.origin) for end in missing):
+            writers = {end.origin.node_id for end in missing}
+            ask = partial(sync_with_witnesses, store, engine.membership, engine.scheduler, writers, then, began)
+            if (has_witnesses := self._step(ask)) and all(self._has_failed(end.origin) for end in missing):
                 break
+        if missing and not has_witnesses:
+            raise _incomplete_error("cannot reach the members that may have writes of the first page's node")
         if sum(end.sequence - store.coverage.sequence(end.origin) for end in missing) > MAX_LOST_WRITES:
             raise _incomplete_error("lacks many writes that the node of the first page had")
         for name in filter(self._limiter.should_log, (end.origin.node_id for end in missing)):
             get_logger().warning("a listing continues without the last writes of a member", member=name)
         return not missing
 
-    def _was_in_sync(self, unix_time: float) -> bool:
+    def _was_in_sync(self, then: float) -> bool:
         """Whether this node was running at that time, and was in sync then or is now."""
-        state, then = self._engine.sync_state, unix_time - self._engine.store.wall_offset
+        state = self._engine.sync_state
         return self._started_at <= then and (state.is_in_sync or (state.has_synced and state.since >= then))
 
     def _has_failed(self, origin: Origin) -> bool:

@@ -134,7 +134,13 @@ async def lagging(monkeypatch):
         await c.first.kv.put_many(dict.fromkeys("abc", "v"))
         await test_sessions.compare(*c.nodes[:2])
         await until(lambda: c.nodes[1].engine.store.registers.get("c"))
-        fetches = test_sessions.mute(c.nodes[1], monkeypatch)
+        fetches, start_round = [], c.nodes[1].engine.scheduler.start_round
+
+        def call_only_node_2(peer, now, fetch):
+            fetches.append(peer.node_id)
+            return start_round(peer, now, fetch=fetch) if peer.node_id == c.nodes[2].config.node_id else None
+
+        monkeypatch.setattr(c.nodes[1].engine.scheduler, "start_round", call_only_node_2)
         await c.first.kv.put_many(dict.fromkeys("cd", "lost"))
         yield c, (await read_page(c.nodes[0], KEYS)).next_page_token, fetches
 
@@ -177,8 +183,20 @@ async def test_a_listing_fails_without_many_writes_of_a_crashed_node(lagging, mo
 
 async def test_a_listing_does_not_wait_until_a_hung_writer_is_suspected(lagging, monkeypatch) -> None:
     c, token, _ = lagging
-    monkeypatch.setattr(page_tokens, "CATCH_UP_ATTEMPTS", 1)
     await read_page(c.nodes[1], KEYS, token)
+
+
+async def test_a_listing_does_not_continue_at_a_node_that_is_cut_off_but_still_in_sync(lagging, monkeypatch) -> None:
+    c, token, _ = lagging
+    test_sessions.mute(c.nodes[1], monkeypatch)
+    await assert_rejected(c.nodes[1], KEYS, token)
+
+
+async def test_a_listing_gets_the_last_writes_of_a_hung_writer_from_another_member(lagging) -> None:
+    c, token, _ = lagging
+    await test_sessions.compare(c.nodes[2], c.nodes[0])
+    await read_page(c.nodes[1], KEYS, token)
+    assert (await c.nodes[1].kv.get("d")).value == "lost"
 
 
 async def test_writes_before_the_examined_ones_are_required(node: Node, monkeypatch) -> None:

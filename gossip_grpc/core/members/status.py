@@ -101,6 +101,7 @@ class MemberInfo:
         gone_at: when the member died or left, as reported by itself or its accusers. Converted to the monotonic clock,
             and never later than this node learned of it.
         cleared_at: when the member's last accusation was refuted or withdrawn, or its route returned.
+        synced_at: when the last round began after which this node had all that the member had.
         is_accused: whether its current incarnation has accusations that count.
         deferral: since and until when its accusations do not count yet. None unless they are deferred.
         is_unverified: whether `record` comes from this node's disk, and nothing has confirmed it since.
@@ -114,6 +115,7 @@ class MemberInfo:
     suspected_at: float = NEVER
     gone_at: float | None = None
     cleared_at: float = float("-inf")
+    synced_at: float = float("-inf")
     is_accused: bool = False
     deferral: tuple[float, float] | None = None
     is_unverified: bool = False

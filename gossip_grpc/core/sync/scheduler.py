@@ -572,6 +572,8 @@ class Scheduler:
     def _report_synced(self, current: Round, name: str, now: float) -> None:
         """Tell the lifecycle that this node has all of the peer's writes, which may complete its join."""
         current.synced_with = current.responder
+        if not current.joins and (info := self._membership.member_info(name)) is not None:
+            info.synced_at = current.begun
         self._lifecycle.on_synced(
             name, now, joins=current.joins, has_unverified=current.has_unverified, has_given_up=current.has_given_up
         )
