@@ -20,7 +20,7 @@ _IP_PKTINFO = 8  # Linux's value; Python 3.11 has no name for it
 _PKTINFO_BYTES = 20
 
 _TCP_INFO = struct.Struct("=B51xI")  # tcpi_state and tcpi_last_data_recv
-_TCP_ESTABLISHED = 1
+_TCP_ESTABLISHED, _TCP_CLOSE = 1, 7
 
 BALANCES_SHARED_PORTS = sys.platform == "linux"
 """Whether the kernel divides new connections among the sockets that listen on one port."""
@@ -68,13 +68,20 @@ def count_unacknowledged_bytes(connection: socket.socket) -> int:
 
 def measure_abandonment(connection: socket.socket | None) -> float:
     """On Linux, return the seconds since a peer that has closed its side sent its last data. Otherwise return 0."""
+    state, silence = _read_tcp_info(connection)
+    return 0.0 if state == _TCP_ESTABLISHED else silence / 1000
+
+
+def is_reset(connection: socket.socket) -> bool:
+    """On Linux, return whether the peer has reset a TCP connection. Return False on other systems."""
+    return _read_tcp_info(connection)[0] == _TCP_CLOSE
+
+
+def _read_tcp_info(connection: socket.socket | None) -> tuple[int, ...]:
     if sys.platform == "linux" and connection is not None:
         with suppress(OSError, struct.error):
-            state, silence = _TCP_INFO.unpack(
-                connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
-            )
-            return 0.0 if state == _TCP_ESTABLISHED else float(silence / 1000)
-    return 0.0
+            return _TCP_INFO.unpack(connection.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
+    return _TCP_ESTABLISHED, 0
 
 
 def shut_down_connections(peers: Container[tuple[str, int]]) -> None:

@@ -92,12 +92,12 @@ class HttpCaller:
         """End the call at once, and drop its unsent responses."""
         self._exchange.abort()
 
-    def has_given_up(self) -> bool:
+    async def has_given_up(self) -> bool:
         """Whether the deadline has passed, or the client has left, while the call was queued or the node stalled."""
         now, received_at = time.monotonic(), self._exchange.received_at
         is_late = self._end is not None and received_at < self._end < now
         has_left = now - self._exchange.body_read_at > ABANDONED_AFTER and self._exchange.is_closed_by_client
-        return is_late or has_left or self._exchange.measure_abandonment() > ABANDONED_AFTER
+        return is_late or has_left or await self._exchange.is_abandoned(ABANDONED_AFTER)
 
     def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
         return tuple(self._exchange.headers.items())
@@ -302,7 +302,7 @@ class JsonCalls:
                     with await self._admission.acquire_permit(client, name) as turn:
                         raw = await turn.read_request(read_body(exchange))
                         request = await self._decode(exchange, form, method, raw)
-                        _check_waiting(caller)
+                        await _check_waiting(caller)
                         body = await self._methods.build_response(method.name, request, reservation, form.encode)
             except (ProtocolError, _DeadlineExceededError) as error:
                 await send_error(exchange, error)
@@ -415,7 +415,7 @@ class JsonCalls:
                         yield reservation.encode(response, stream.media, stream.encode), response
                         del response
             else:
-                _check_waiting(caller)
+                await _check_waiting(caller)
                 async with _enforce_deadline(caller):
                     data = await self._methods.build_response(method.name, request, reservation, stream.encode)
                 yield data, None
@@ -463,9 +463,9 @@ async def _write_counted(writing: Awaitable[None], data: bytes, reservation: Res
     reservation.end_write()
 
 
-def _check_waiting(caller: HttpCaller) -> None:
+async def _check_waiting(caller: HttpCaller) -> None:
     """Drop a call whose caller has given up."""
-    if caller.has_given_up():
+    if await caller.has_given_up():
         raise _DeadlineExceededError
 
 

@@ -14,13 +14,14 @@ import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Sequence
 from email.utils import formatdate
 from http import HTTPStatus
+from math import inf
 from typing import TYPE_CHECKING, Any
 from urllib.parse import quote
 
 import h11
 
 from gossip_grpc.config import addresses
-from gossip_grpc.platforms.sockets import enable_keepalive, measure_abandonment
+from gossip_grpc.platforms.sockets import count_unacknowledged_bytes, enable_keepalive, is_reset, measure_abandonment
 from gossip_grpc.server.access.handshakes import HandshakeLog
 
 if TYPE_CHECKING:
@@ -49,6 +50,9 @@ LINGER_TIMEOUT = 2.0
 """Seconds for which the rest of a rejected request is read and discarded. Clients also get this long to read their last
 responses at shutdown.
 """
+
+PROBE_TIMEOUT, PROBE_INTERVAL = 1.0, 0.005
+"""Seconds in which a client that has closed its side may acknowledge or reject a byte, and between two looks."""
 
 READ_BYTES = 65_536
 
@@ -176,9 +180,9 @@ class HttpExchange:
         """Whether the client has closed its side of the connection, and all that it sent has been read."""
         return self._connection.is_at_end
 
-    def measure_abandonment(self) -> float:
-        """Return how long ago a client that has closed its side sent its request, even if the node has just read it."""
-        return measure_abandonment(self._connection.socket)
+    async def is_abandoned(self, age: float) -> bool:
+        """Whether the client has left, and its request is over `age` seconds old. Call this before the response."""
+        return await self._connection.is_abandoned(age)
 
     async def run_while_connected(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, and cancel it if the client disconnects. The request must have been read completely."""
@@ -213,6 +217,8 @@ class _HttpConnection:
         self._reader = reader
         self._writer = writer
         self._protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
+        self._sent_ahead = b""  # of the next response
+        self._probed_at = -inf
         address = writer.get_extra_info("peername")
         self.is_reading = False
         """Whether the connection is waiting for input from the client."""
@@ -228,6 +234,20 @@ class _HttpConnection:
         """Whether no more input will arrive."""
         has_closed_tls = self.tls is not None and self.tls.is_closed_by_client
         return has_closed_tls or self._reader.at_eof() or self._reader.exception() is not None
+
+    async def is_abandoned(self, age: float) -> bool:
+        """A client that still reads, as `nc -N` does, looks like one that has left, until it is sent something."""
+        if min(measure_abandonment(self.socket), time.monotonic() - self._probed_at) <= age:
+            return False
+        self._sent_ahead = b"H"  # every response starts with "HTTP"
+        self._write_plaintext(self._sent_ahead)
+        end = time.monotonic() + PROBE_TIMEOUT
+        while self.socket is not None and not is_reset(self.socket):
+            if not count_unacknowledged_bytes(self.socket) or time.monotonic() > end:
+                self._probed_at = time.monotonic()
+                return False
+            await asyncio.sleep(PROBE_INTERVAL)
+        return True
 
     async def serve(self, handle: Handler) -> None:
         """Serve requests until one side closes the connection."""
@@ -323,6 +343,10 @@ class _HttpConnection:
     def send_soon(self, *events: Any) -> None:
         """Buffer h11 events without waiting."""
         data = b"".join(self._protocol.send(event) or b"" for event in events)
+        self._write_plaintext(data.removeprefix(self._sent_ahead))
+        self._sent_ahead = b""
+
+    def _write_plaintext(self, data: bytes) -> None:
         if self.tls is not None:
             self.tls.encrypt(data)
             data = self.tls.take_output()

@@ -2,6 +2,7 @@
 
 import asyncio
 import itertools
+import re
 import socket
 import sys
 import time
@@ -28,6 +29,7 @@ from tests.server.http2.frames import (
     reset,
 )
 from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
 
 
 def find_connection(node):
@@ -148,16 +150,20 @@ async def test_after_a_stall_a_pipelined_call_waits_for_its_cancellation(engine,
 
 @pytest.mark.skipif(sys.platform != "linux", reason="only Linux reports when a request has arrived")
 async def test_after_a_stall_an_http_call_runs_only_if_its_client_still_waits(node, monkeypatch):
-    def send(key):
-        sock, body = socket.create_connection(node.http_address.split(":")), put(key=key)
-        head = f"POST {KV}Put HTTP/1.1\r\nhost: a\r\ncontent-type: application/proto\r\ncontent-length: {len(body)}"
-        sock.sendall(f"{head}\r\n\r\n".encode() + body)
+    def send(*keys):
+        sock = socket.create_connection(node.http_address.split(":"), DEADLINE)
+        for body in (put(key=key) for key in keys):
+            head = f"POST {KV}Put HTTP/1.1\r\nhost: a\r\ncontent-type: application/proto\r\ncontent-length: {len(body)}"
+            sock.sendall(f"{head}\r\n\r\n".encode() + body)
         return sock
 
     monkeypatch.setattr(calls, "ABANDONED_AFTER", stalls.MIN_STALL / 2)
-    with send("given up") as first, send("awaited") as second:
+    send("given up").close()
+    with send("half-closed", "pipelined") as first, send("awaited") as second:
         first.shutdown(socket.SHUT_WR)
         stall()
-        statuses = [(await asyncio.to_thread(each.recv, 1000)).split()[1] for each in (first, second)]
-    assert statuses == [b"504", b"200"]
-    assert await list_keys(node) == {"awaited"}
+        assert (await asyncio.to_thread(second.recv, 1000)).startswith(b"HTTP/1.1 200")
+        with first.makefile("rb") as responses:
+            received = await asyncio.to_thread(responses.read)
+    assert re.findall(rb"H*TTP/1.1 \d+", received) == [b"HTTP/1.1 200"] * 2
+    assert await list_keys(node) == {"half-closed", "pipelined", "awaited"}
