@@ -84,9 +84,9 @@ def _read_tcp_info(connection: socket.socket | None) -> tuple[int, ...]:
     return _TCP_ESTABLISHED, 0
 
 
-def shut_down_connections(peers: Container[tuple[str, int]]) -> None:
-    """End this process's TCP connections to some addresses, which a library owns. Windows cannot list them."""
-    _shut_down_sockets(lambda each: _normalize_name(each.getpeername()) in peers)
+def shut_down_connections(peers: Container[tuple[str, int]], ports: Container[int]) -> None:
+    """End the TCP connections from some addresses to local ports, which a library owns. Windows cannot list them."""
+    _shut_down_sockets(lambda each: _normalize_name(each.getpeername()) in peers and each.getsockname()[1] in ports)
 
 
 def shut_down_accepted_connections(listeners: Container[str | tuple[str, int]]) -> None:

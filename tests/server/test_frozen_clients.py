@@ -11,6 +11,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.platforms.sockets import shut_down_accepted_connections
+from gossip_grpc.server.access.closing import ConnectionCloser
 from gossip_grpc.server.transport import listeners
 from tests.server.http2.conftest import engine  # noqa: F401  a fixture
 from tests.server.http2.frames import MAGIC, MAX_WINDOW, call, window_setting, window_update
@@ -53,3 +54,24 @@ def test_only_the_connections_of_the_stopping_listener_are_ended(host, is_ended)
                 each.send(b"x")
         assert [each.recv(1) for each in clients] == [b"" if is_ended else b"x", b"x"]
         socket.create_connection(servers[0].getsockname(), DEADLINE).close()
+
+
+async def test_closing_a_client_spares_the_applications_connection_from_the_same_port():
+    async with Node(config()) as node:
+        with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as to_node, socket.socket() as to_server:
+            source = ("127.0.0.1", 0)
+            node_address = ("127.0.0.1", int(node.client_address.rpartition(":")[2]))
+            for each, address in (to_node, node_address), (to_server, server.getsockname()):
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                each.settimeout(DEADLINE)
+                each.bind(source)
+                each.connect(address)
+                source = each.getsockname()
+            with server.accept()[0] as accepted:
+                to_node.sendall(MAGIC + window_setting(MAX_WINDOW))
+                await asyncio.to_thread(to_node.recv, 1)  # the node has accepted the connection
+                ConnectionCloser(0.0).close_soon(f"ipv4:127.0.0.1:{source[1]}")
+                while await asyncio.to_thread(to_node.recv, 1000):
+                    pass
+                accepted.sendall(b"x")
+                assert to_server.recv(1) == b"x"

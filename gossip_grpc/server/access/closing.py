@@ -7,6 +7,9 @@ from urllib.parse import unquote
 
 from gossip_grpc.platforms.sockets import shut_down_connections
 
+listening_ports: list[int] = []
+"""The gRPC ports of this process's nodes. A host may use one source port for a node and for its application too."""
+
 
 class ConnectionCloser:
     """Collects connections for `delay` seconds, because finding any takes a pass over all of the process's sockets."""
@@ -26,4 +29,4 @@ class ConnectionCloser:
 
     def _close_connections(self) -> None:
         peers, self._peers = self._peers, set()
-        shut_down_connections(peers)
+        shut_down_connections(peers, tuple(listening_ports))

@@ -39,6 +39,7 @@ from gossip_grpc.runtime.fork_safety import use_grpc
 from gossip_grpc.runtime.standard_services import health_pb2
 from gossip_grpc.security import ReloadingCredentials
 from gossip_grpc.server.access.certificates import Certificates
+from gossip_grpc.server.access.closing import listening_ports
 from gossip_grpc.server.access.rights import AccessGuard
 from gossip_grpc.server.diagnostics.health import HealthServicer
 from gossip_grpc.server.fairness.clients import ClientTable
@@ -179,6 +180,7 @@ class Servers:
         self._config = config
         self._certificates = certificates
         self._open: list[Listener] = []
+        self._ports: list[int] = []
         self.standard_services: list[StandardServices] = []  # for peers, for clients
         self._node: RunningNode
         self._pipeline = PipelineServicer()
@@ -261,6 +263,8 @@ class Servers:
         """Close both listeners, the client one first. Calls in progress get `grace` seconds to finish."""
         self._pipeline.close()
         servers, self._open = self._open, []
+        while self._ports:
+            listening_ports.remove(self._ports.pop())
         for server in servers:
             await server.start()  # a server that never started would keep its port; a second start does nothing
         await asyncio.gather(*(server.stop(grace) for server in servers))
@@ -273,9 +277,12 @@ class Servers:
         try:
             if addresses.is_socket(address):
                 return _bind_socket(server, address)
-            return server.bind(address, certificates, mutual=mutual)
+            port = server.bind(address, certificates, mutual=mutual)
         except (RuntimeError, OSError) as error:
             raise NotNowError(f"{name}: cannot listen on {address}: {_explain_bind_failure(address, error)}") from None
+        self._ports.append(port)
+        listening_ports.append(port)
+        return port
 
     def _client_methods(self, servicers: Servicers, guard: AccessGuard, traced: Traced | None) -> MethodTable:
         limits = ", ".join(
