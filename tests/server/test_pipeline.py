@@ -132,16 +132,28 @@ async def test_calls_in_one_message_get_their_responses_in_one_message(stream: S
 
 
 @pytest.mark.timings([0])
-@pytest.mark.parametrize(("messages", "begun"), [(5, 0), (20, 1)])
+@pytest.mark.parametrize(("messages", "timeout_ms", "begun"), [(5, 0, 0), (20, 0, 1), (5, 900, 0)])
 async def test_after_a_stall_calls_wait_while_a_backlog_is_read_but_not_forever(
-    stream: Stream, servicer: Servicer, messages: int, begun: int
+    stream: Stream, servicer: Servicer, messages: int, timeout_ms: int, begun: int
 ) -> None:
-    stream.send("a")
+    stream.send("a", timeout_ms=timeout_ms)
     time.sleep(2 * stalls.MIN_STALL)  # noqa: ASYNC251  stalls the node
     for _ in range(messages):
         await asyncio.sleep(stalls.CATCH_UP_PAUSE / 2)
         stream.cancel()
     assert servicer.begun == begun
+
+
+@pytest.mark.timings([0])
+async def test_the_wait_after_a_stall_leaves_a_call_half_of_its_remaining_time(
+    stream: Stream, servicer: Servicer
+) -> None:
+    stream.send("a", timeout_ms=1_800)
+    time.sleep(1)  # noqa: ASYNC251  stalls the node
+    for _ in range(6):
+        await asyncio.sleep(0.1)
+        stream.cancel()
+    assert servicer.begun == 1
 
 
 async def test_a_waiting_call_does_not_block_others(stream: Stream, servicer: Servicer) -> None:

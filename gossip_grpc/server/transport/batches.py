@@ -104,8 +104,9 @@ class Batch(ABC, Generic[C]):
         self._unstarted_workers = 0
         self._calls_block = False  # whether recent calls blocked, so that the next ones start together
 
-    def find_backpressure(self) -> Awaitable[None] | None:
-        """Return what the next call must wait for, if the client has too many unread responses."""
+    def find_backpressure(self, call: C) -> Awaitable[None] | None:
+        """Return what a call must wait for, if the client has too many unread responses."""
+        del call
         return None
 
     @abstractmethod
@@ -172,7 +173,7 @@ class Batch(ABC, Generic[C]):
             call.task, call.can_hold_response = task, True
             if (pause := self._stalls.find_last_end(now) + CATCH_UP_PAUSE - now) > 0:
                 await asyncio.sleep(pause)
-            if (backpressure := self.find_backpressure()) is not None:
+            if (backpressure := self.find_backpressure(call)) is not None:
                 await backpressure
             call.reservation = Reservation(self.turn.responses, self.turn.client, call, call.method)
             try:

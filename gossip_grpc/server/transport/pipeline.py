@@ -130,7 +130,8 @@ class _PipelinedCall(BatchedCall):
         self.name, self.method, self.request = message.id, message.method, message.request
         self.carrier, self._identity = caller, identity
         self._loop = loop
-        self.deadline = loop.time() + (message.timeout_ms / 1000 or inf)
+        self.timeout = message.timeout_ms / 1000 or inf
+        self.deadline = loop.time() + self.timeout
 
     def peer(self) -> str:
         return self.carrier.peer()
@@ -310,13 +311,15 @@ class _ServerPipeline(Batch[_PipelinedCall]):
     def expire_call(self, call: _PipelinedCall) -> None:
         self._cancel_by_id(call.name)
 
-    def find_backpressure(self) -> Awaitable[None] | None:
+    def find_backpressure(self, call: _PipelinedCall) -> Awaitable[None] | None:
         must_wait = self._answer_bytes >= MAX_ANSWER_BYTES or self._loop.time() < self._held_until
-        return self._wait_until_read() if must_wait else None
+        return self._wait_until_read(call) if must_wait else None
 
-    async def _wait_until_read(self) -> None:
+    async def _wait_until_read(self, call: _PipelinedCall) -> None:
         """Wait until the node has read the client's backlog, and the client has read the node's."""
         limit = self._hold_limit  # further stalls must not starve this call
+        if (spare := call.timeout - self._stalls.last_length) > 0:  # the wait must not use up what the stall has left
+            limit = min(limit, self._last_stall + spare / 2)
         while (pause := min(self._held_until, limit) - self._loop.time()) > 0:  # noqa: ASYNC110  the end moves
             await asyncio.sleep(pause)
         while self._answer_bytes >= MAX_ANSWER_BYTES:

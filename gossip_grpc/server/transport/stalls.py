@@ -19,9 +19,14 @@ CATCH_UP_PAUSE = 0.2
 
 
 class StallDetector:
-    """Notices the stalls between `start` and `stop`."""
+    """Notices the stalls between `start` and `stop`.
+
+    Attributes:
+        last_length: the most seconds that the stall of `find_last_end` can have lasted.
+    """
 
     def __init__(self) -> None:
+        self.last_length = 0.0
         self._last_end = -inf
         self._overdue_at = inf
         self._timer: asyncio.TimerHandle | None = None
@@ -39,6 +44,7 @@ class StallDetector:
     def find_last_end(self, now: float) -> float:
         """Return when the last stall ended, or minus infinity. Input may be read before the overdue tick has run."""
         if now > self._overdue_at:
+            self.last_length = now - self._overdue_at + MIN_STALL
             self._last_end, self._overdue_at = now, now + MIN_STALL
         return self._last_end
 
