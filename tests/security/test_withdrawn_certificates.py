@@ -186,7 +186,8 @@ async def test_a_node_warns_of_a_pinned_client_that_can_issue_certificates(tmp_p
     assert "'no CA'" not in caplog.text
 
 
-async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(engine, node, tmp_path):  # noqa: F811
+@pytest.mark.parametrize("method", [KV + "List", "/grpc.health.v1.Health/Check"])
+async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(engine, node, tmp_path, method):  # noqa: F811
     """Its library keeps the channel, and takes the new certificate for its next connection, as this relay does."""
     context = create_context(issue(SECOND_ROOT).save(tmp_path / "client.crt"), ssl.TLSVersion.TLSv1_3)
 
@@ -215,7 +216,7 @@ async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(eng
             await remove_other_cas(node, tmp_path)
             if engine == "grpcio":  # which cannot refuse a call so that gRPC repeats it
                 with pytest.raises(grpc.RpcError) as raised:
-                    await channel.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+                    await channel.unary_unary(method)(b"", timeout=DEADLINE)
                 assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
                 await until(lambda: channel.get_state() is not grpc.ChannelConnectivity.READY)
             await channel.unary_unary(KV + "Put")(put(key="renewed"), timeout=DEADLINE)

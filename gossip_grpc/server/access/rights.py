@@ -305,11 +305,9 @@ class AccessGuard:
         Raises:
             LocalError: the caller is unknown (UNAUTHENTICATED), or must reconnect with another certificate.
         """
-        if check_for(method.name) is _allow_anonymous:
-            return
         try:
-            self._check_certificate(caller)
-            if self._access is not None:
+            self._check_certificate(caller)  # also for a health check, whose client makes no other call while it fails
+            if self._access is not None and check_for(method.name) is not _allow_anonymous:
                 self._find_rights(caller)
         except LocalError as error:
             self._audit.log_rejection("", _caller_host(caller), _short_method_name(method.name), str(error))
