@@ -14,6 +14,7 @@ import stat
 import time
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import lru_cache
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
 
@@ -306,12 +307,26 @@ def _file_states(source: Loader[object]) -> list[tuple[int, ...]]:
     for path in source.files:
         try:
             entry = os.stat(path)  # noqa: PTH116  avoids creating a Path on every poll
-            contents = _hash_file(path) if stat.S_ISREG(entry.st_mode) else 0
+            contents = _hash_contents(path, entry) if stat.S_ISREG(entry.st_mode) else 0
         except OSError:
             found.append(())
         else:
             found.append((entry.st_dev, entry.st_ino, entry.st_mtime_ns, entry.st_size, entry.st_mode, contents))
     return found
+
+
+def _hash_contents(path: str, entry: os.stat_result) -> int:
+    """A process that has dropped its privileges can no longer read a file, but that is no change of the file."""
+    first = _hash_file_once(path, entry.st_ino, entry.st_ctime_ns)
+    try:
+        return _hash_file(path)
+    except OSError:
+        return first
+
+
+@lru_cache(maxsize=256)
+def _hash_file_once(path: str, _inode: int, _changed_at: int) -> int:
+    return _hash_file(path)
 
 
 def _hash_file(path: str) -> int:

@@ -126,6 +126,16 @@ def test_a_changed_file_is_reloaded_even_if_it_keeps_its_size_and_date(file: Pat
     assert watched.current.find_rights(old, ()) is None
 
 
+def test_a_process_that_has_dropped_its_privileges_sees_no_change(file: Path, monkeypatch) -> None:
+    def deny(*_: object, **__: object) -> None:
+        raise PermissionError
+
+    watched = ReloadingValue(AccessFile(str(file)))
+    with monkeypatch.context() as patch:
+        patch.setattr(Path, "open", deny)
+        assert not watched.list_changed_files()
+
+
 def test_a_method_without_a_permission_is_rejected(file: Path) -> None:
     for known in (guard(file), AccessGuard(None, None, AuditLog("a"))):
         with pytest.raises(LocalError, match="no permission is defined") as caught:
