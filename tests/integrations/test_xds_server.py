@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import logging
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from typing import Any
@@ -17,9 +18,11 @@ from envoy_data_plane.google.rpc import Status
 from gossip_grpc import AsyncClient, ConfigError, Node
 from gossip_grpc.client import Instance, InstanceHealth, InstanceList, MemberStatus, SyncState, SyncStatus
 from gossip_grpc.integrations.xds import catalog as catalog_module
+from gossip_grpc.integrations.xds import server as xds
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from gossip_grpc.integrations.xds.resources import ENDPOINTS_TYPE, LISTENER_TYPE
 from gossip_grpc.integrations.xds.server import ADS_SERVICE, MAX_SUBSCRIPTIONS, XdsServer
+from tests.server.http2 import frames
 from tests.support import networks
 from tests.support.nodes import until
 from tests.support.processes import DEADLINE
@@ -209,3 +212,22 @@ async def test_a_service_is_unknown_rather_than_empty_until_the_node_has_synced(
     assert served_ports(catalog) is None
     catalog.apply_report(make_report(SyncStatus.IN_SYNC, 5))
     assert served_ports(catalog) == set()
+
+
+@pytest.mark.real
+@pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot list its sockets")
+async def test_the_server_stops_although_a_frozen_client_has_unread_responses(node: Node, monkeypatch) -> None:
+    # Linux would end the connection at the default keepalive timeout of 20 s.
+    monkeypatch.setattr(xds, "_SERVER_OPTIONS", (*xds._SERVER_OPTIONS, ("grpc.keepalive_timeout_ms", 3_600_000)))  # noqa: SLF001
+    monkeypatch.setattr(xds.resources, "encode_listener", lambda _: bytes(16 << 20))
+    server = XdsServer("localhost:0")
+    async with AsyncClient(node.client_address) as client:
+        serving = asyncio.create_task(server.serve_forever(client))
+        async with frames.connect(f"127.0.0.1:{server.port}", window=frames.MAX_WINDOW) as frozen:
+            request = bytes(DiscoveryRequest(type_url=LISTENER_TYPE, resource_names=["web"]))
+            frozen.send(frames.headers(1, f"/{ADS_SERVICE}/StreamAggregatedResources"))
+            frozen.send(frames.data(1, frames.message(request), is_last=False))
+            await until(lambda: not frozen.writer.transport.is_reading())
+            serving.cancel()
+            stopped, _ = await asyncio.wait([serving], timeout=DEADLINE)
+    assert stopped

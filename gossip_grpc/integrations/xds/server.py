@@ -23,6 +23,7 @@ from envoy_data_plane.google import protobuf
 from gossip_grpc import AsyncClient, ConfigError
 from gossip_grpc.integrations.xds import resources
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
+from gossip_grpc.platforms.sockets import shut_down_accepted_connections
 
 ADS_SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 
@@ -155,7 +156,17 @@ class XdsServer:
             self._is_stopping = True
             for stream in self._streams:
                 stream.wakeup.set()
+            await self._stop_server()
+
+    async def _stop_server(self) -> None:
+        # gRPC closes a connection only after its last write, which never ends if the other process is frozen.
+        closing = asyncio.get_running_loop().call_later(
+            2 * SHUTDOWN_GRACE_PERIOD, shut_down_accepted_connections, {("::", self.port)}
+        )
+        try:
             await self._server.stop(SHUTDOWN_GRACE_PERIOD)
+        finally:
+            closing.cancel()
 
     def _on_catalog_change(self) -> None:
         changed = self._catalog.take_changes()
