@@ -314,7 +314,7 @@ public final class GossipClient implements AutoCloseable {
   public RegisteredInstance register(Registration registration) {
     var earlier = registrations.stream().filter(one -> one.isOf(registration)).toList();
     if (registration.getDraining()) { // as in the API, this drains the earlier ones
-      earlier.forEach(one -> one.drain(Duration.ZERO));
+      RegisteredInstance.drainAll(earlier);
     }
     var zoned = Registration.newBuilder().setZone(zone).mergeFrom(registration).build();
     var registered = start(new RegisteredInstance(connection, zoned, earlier));

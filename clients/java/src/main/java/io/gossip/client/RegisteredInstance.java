@@ -58,16 +58,25 @@ public final class RegisteredInstance extends ResumingStream {
     if (wait.isNegative()) {
       throw new IllegalArgumentException("the wait must not be negative, but is " + wait);
     }
-    var drained = Stream.concat(earlier.stream(), Stream.of(this)).toList();
+    drainAll(Stream.concat(earlier.stream(), Stream.of(this)).toList());
+    try {
+      await(() -> false, wait);
+    } catch (InterruptedException interrupted) {
+      throw GossipException.afterInterrupt();
+    }
+  }
+
+  /** The registrations share one wait for the node, so that their number does not delay a shutdown in an outage. */
+  static void drainAll(List<RegisteredInstance> drained) {
     for (var one : drained) {
       one.shouldDrain = true;
       one.wake();
     }
+    long end = System.nanoTime() + ACCEPT_WAIT.toNanos();
     try {
       for (var one : drained) {
-        one.await(() -> one.isDrained, ACCEPT_WAIT);
+        one.await(() -> one.isDrained, Duration.ofNanos(Math.max(end - System.nanoTime(), 0)));
       }
-      await(() -> false, wait);
     } catch (InterruptedException interrupted) {
       throw GossipException.afterInterrupt();
     }

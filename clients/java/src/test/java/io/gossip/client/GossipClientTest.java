@@ -209,6 +209,21 @@ class GossipClientTest {
   }
 
   @Test
+  void aDrainIncludesTheEarlierRegistrationsAndWaitsForAllOfThemTogether() throws Exception {
+    RegisteredInstance last = null;
+    for (int count = 0; count < 30; count++) {
+      var next = begin(client -> client.register("shop", "192.0.2.1", 80));
+      calls.take().responses().onNext(DiscoveryServiceHoldResponse.getDefaultInstance());
+      last = next.get();
+    }
+    var newest = last;
+    CompletableFuture.runAsync(() -> newest.drain(Duration.ZERO)).get(50, TimeUnit.SECONDS); // less than 2 s for each
+    for (int count = 0; count < 30; count++) {
+      assertTrue(((DiscoveryServiceHoldRequest) calls.poll(20, TimeUnit.SECONDS).request()).getRegistration().getDraining());
+    }
+  }
+
+  @Test
   void aCallBlocksTheThreadOfAForkJoinPoolLikeAnyOther() throws Exception {
     // A wait that cooperates with the pool fails here for lack of a spare thread. In the common pool, it also runs other tasks.
     var pool = new ForkJoinPool(1, ForkJoinPool.defaultForkJoinWorkerThreadFactory, null, false, 1, 1, 1, null, 1, TimeUnit.SECONDS);
