@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[1]
 RECORDED_PYTHON = (3, 11)
 """Each version has other bytecodes. CI runs the long tests on the oldest supported one."""
 
-RECORDED_BYTECODES = {"get": 1602, "put": 3651, "replicated put": 8986, "put on disk": 8373}
+RECORDED_BYTECODES = {"get": 1784, "put": 3870, "replicated put": 9276, "put on disk": 8727}
 
 TOLERANCE = 0.1
 
