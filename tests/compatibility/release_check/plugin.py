@@ -60,6 +60,8 @@ def is_caused_by_internal_name(failure: pytest.ExceptionInfo[BaseException]) -> 
     if not isinstance(error, AttributeError):
         return isinstance(error, InternalNameError)
     frame = failure.traceback[-1].frame
+    if frame.code.name == "__getattr__" and frame.f_globals["__name__"].startswith("gossip_grpc.client."):
+        frame = failure.traceback[-2].frame
     raised_in = frame.f_globals["__name__"]
     if raised_in in ("_pytest.monkeypatch", "unittest.mock", "gossip_grpc._moved"):
         return True

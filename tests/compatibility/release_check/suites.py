@@ -223,6 +223,11 @@ OUTSIDE_THE_POLICY = (
         "a_bad_option_is_rejected_at_once?options4 a_window_that_is_too_long_is_rejected",
     ),
     Difference(
+        "0.1.0",
+        "The test reads the table of an internal click group, which now imports a command at its first use",
+        "load_and_dump_are_commands_of_kv",
+    ),
+    Difference(
         "0.3.0",
         "The test patches the clock of one internal module",
         "the_reset_time_follows_the_clock",
