@@ -27,7 +27,6 @@ from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.replica.session import Session
-from gossip_grpc.core.sync.witnesses import sync_with_witnesses
 from gossip_grpc.errors import BehindError, LocalError, LostError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.peers.driver import Driver
@@ -153,7 +152,7 @@ class PageTokens:
             if not (knows_writers and self._was_in_sync(then)):
                 raise _incomplete_error("lacks writes that the node of the first page had")
             writers = {end.origin.node_id for end in missing}
-            ask = partial(sync_with_witnesses, store, engine.membership, engine.scheduler, writers, then, began)
+            ask = partial(engine.sync_with_witnesses, writers, then, began)
             if (has_witnesses := self._step(ask)) and all(self._has_failed(end.origin) for end in missing):
                 break
         if missing and not has_witnesses:

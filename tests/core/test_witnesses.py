@@ -2,7 +2,6 @@
 
 import pytest
 
-from gossip_grpc.core.sync.witnesses import sync_with_witnesses
 from tests.core.conditions.scenarios import play
 
 
@@ -27,7 +26,7 @@ def test_writes_are_lost_only_if_most_other_members_lack_them(schedule: str, wri
 
     def ask() -> bool:
         now = host.monotonic_time(world.now)
-        return sync_with_witnesses(engine.store, engine.membership, engine.scheduler, {"n1"}, *times, now)
+        return engine.sync_with_witnesses({"n1"}, *times, now)
 
     ask()
     world.pump(host)
