@@ -327,7 +327,11 @@ async def test_keys_are_rotated_under_load_without_a_failed_call(key_file: str) 
     ):
         await connected.kv.put("k0", "v")
         await unnoticed(steps, (a, key), (b, key))
-        with pytest.raises(PermissionDeniedError, match="a cluster key that was removed"):
+        error, message = {
+            "grpcio": (PermissionDeniedError, "a cluster key that was removed"),
+            "nghttp2": (UnavailableError, "untrusted CA"),  # it makes the client reconnect, in case that has renewed
+        }[(await b.status()).client_engine]
+        with pytest.raises(error, match=message):
             await connected.kv.get("k0")
         async with AsyncClient(b.client_address, security=ClusterKeyFile(former), retries=False) as client:
             with pytest.raises(UnavailableError, match="untrusted CA"):
