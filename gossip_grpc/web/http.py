@@ -246,7 +246,7 @@ class _HttpConnection:
             if not count_unacknowledged_bytes(self.socket) or time.monotonic() > end:
                 self._probed_at = time.monotonic()
                 return False
-            await asyncio.sleep(PROBE_INTERVAL)
+            await asyncio.sleep(PROBE_INTERVAL)  # the kernel has no event for an acknowledgement
         return True
 
     async def serve(self, handle: Handler) -> None:

@@ -1,6 +1,6 @@
 """Tells whether missing writes are gone with their writers, or only beyond this node's reach.
 
-A writer that has crashed or hangs looks the same as one from which this node is cut off. The *witnesses*, which are the
+A writer that has crashed or hangs looks the same as one on the far side of a partition. The *witnesses*, which are the
 site's other members, make the difference: a node that has synced with most of them has whatever a client could get
 elsewhere.
 """
