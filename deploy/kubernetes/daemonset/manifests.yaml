@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.10.0
+    app.kubernetes.io/version: 0.11.0
 spec:
   podSelector:
     matchLabels:
@@ -39,7 +39,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.10.0
+    app.kubernetes.io/version: 0.11.0
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
@@ -57,7 +57,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.10.0
+    app.kubernetes.io/version: 0.11.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -75,7 +75,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.10.0
+    app.kubernetes.io/version: 0.11.0
 spec:
   type: ClusterIP
   # Each pod gets the node of its own machine.
@@ -94,7 +94,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.10.0
+    app.kubernetes.io/version: 0.11.0
 spec:
   selector:
     matchLabels:
@@ -124,7 +124,7 @@ spec:
       terminationGracePeriodSeconds: 30
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.10.0
+          image: localhost/gossip-grpc:0.11.0
           imagePullPolicy: IfNotPresent
           args: [node]
           # A node rejects a GOSSIP_ variable that it does not know, but ignores an unknown DEFAULT_GOSSIP_ one, so older images start too.
