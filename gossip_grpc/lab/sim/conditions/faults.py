@@ -42,7 +42,7 @@ def stalled_member_decides() -> list[Patch]:
 
 
 def uncommitted_decision_acknowledged() -> list[Patch]:
-    """A conditional write is acknowledged although its commit has failed."""
+    """A conditional write is acknowledged without its commit."""
     return [(ConditionalCall, "commit_write", lambda self: iter(()))]
 
 
