@@ -360,6 +360,8 @@ class Registrations:
         store, former = self._store, self._engine.view.lifecycle.former_run
         # A restored backup has a new generation, so its instances are stored but not visible.
         records = {} if former is None else {one.slot: one for one in store.leases.bound_to(former.origin, store.now)}
+        # Peers that have reaped this node have purged its instances. The core would write them again, without a holder.
+        records.update((slot, record) for slot, (record, _) in store.leases.dropped.items())
         for key in store.registers.keys.after(instances.PREFIX):
             record = store.registers.get(key)
             if record is not None and record.origin.node_id == store.origin.node_id and not _is_mark(record):
