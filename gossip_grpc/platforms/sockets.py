@@ -161,21 +161,36 @@ async def wait_for_datagram(udp: socket.socket, size: int) -> Datagram | None:
 
     The default loop of Windows has no `add_reader`, and uvloop has no `sock_recvfrom`.
     """
-    loop = asyncio.get_running_loop()
     if sys.platform == "win32":
         await asyncio.sleep(0)
         try:
-            return Datagram(*await loop.sock_recvfrom(udp, size))
+            return Datagram(*await asyncio.get_running_loop().sock_recvfrom(udp, size))
         except OSError:  # the datagram is too long, or an earlier reply met a closed port
             return None
-    readable = asyncio.Event()
+    await _wait_until_readable(udp)
+    return receive_datagram(udp, size)
+
+
+async def accept_connection(listening: socket.socket) -> tuple[socket.socket, Any]:
+    """Wait for a connection. Unlike with `sock_accept`, a cancellation cannot leak it, except on Windows.
+
+    Raises:
+        OSError: the connection has gone again, or cannot be accepted.
+    """
+    if sys.platform == "win32":
+        return await asyncio.get_running_loop().sock_accept(listening)
+    await _wait_until_readable(listening)
+    return listening.accept()
+
+
+async def _wait_until_readable(sock: socket.socket) -> None:
+    loop, readable = asyncio.get_running_loop(), asyncio.Event()
     # unsupervised: it only sets an event
-    loop.add_reader(udp, readable.set)
+    loop.add_reader(sock, readable.set)
     try:
         await readable.wait()
     finally:
-        loop.remove_reader(udp)
-    return receive_datagram(udp, size)
+        loop.remove_reader(sock)
 
 
 def send_reply(udp: socket.socket, request: Datagram, reply: bytes) -> None:

@@ -13,7 +13,7 @@ from urllib.parse import quote
 import grpc
 
 from gossip_grpc.config import addresses
-from gossip_grpc.platforms.sockets import limit_unacknowledged_time
+from gossip_grpc.platforms.sockets import accept_connection, limit_unacknowledged_time
 from gossip_grpc.platforms.unix_sockets import open_unix_socket
 from gossip_grpc.security import ReloadingCredentials
 from gossip_grpc.server.transport.acceptors import claim_port
@@ -98,7 +98,7 @@ class Http2Listener:
         """Uvloop's own server accepts one connection per iteration, which is too few for a fleet at a busy node."""
         while True:
             try:
-                self._admit_socket(*await self._loop.sock_accept(listening))
+                self._admit_socket(*await accept_connection(listening))
                 for _ in range(ACCEPTS_PER_STEP - 1):
                     self._admit_socket(*listening.accept())
                 await asyncio.sleep(0)
