@@ -95,6 +95,7 @@ async def test_a_write_that_the_voters_only_hold_is_not_reported_as_lost(tmp_pat
             await until(lambda: others[1].sessions.waiting or read.done())
             for node in others:
                 del node.engine.conditions.proposer.is_chosen
+                node.engine.conditions.proposer.is_active = True  # it counts the votes that have already arrived
             assert (await read).value == "1"
 
 
