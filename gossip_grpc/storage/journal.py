@@ -222,8 +222,8 @@ class Journal:
 
     @property
     def start(self) -> float:
-        """The Unix time at which the journal's rows begin."""
-        return self._start
+        """The Unix time at which the journal's rows begin; 0 while the file of an earlier run is still unread."""
+        return 0.0 if self._start_position is not None and self._founded_at is None else self._start
 
     @property
     def queued_bytes(self) -> int:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from datetime import datetime
 
 from gossip_grpc import Node
@@ -12,6 +11,7 @@ from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.server.servicers.history import HistoryServicer
 from tests.cli.test_bulk import command
 from tests.support.nodes import agree, config
+from tests.support.timing import mark_time
 
 
 async def test_a_history_is_listed_with_its_source_and_a_version_is_printed_and_restored():
@@ -101,7 +101,7 @@ async def test_a_wrong_prefix_delete_is_listed_and_undone_without_overwriting_a_
         await node.kv.put("u/bound", "x", node_bound=True)
         expires_at = (await node.kv.get("u/ttl")).expires_at
         await node.kv.delete("u/gone")
-        since = datetime.fromtimestamp(time.time()).isoformat(" ")  # noqa: DTZ006  local, as a user would type it
+        since = datetime.fromtimestamp(await mark_time()).isoformat(" ")  # noqa: DTZ006  local, as users type it
         await node.kv.put_many({"u/002": "edited before", "u/young": "x"})
         await command(node, "delete", "--prefix", "u/", "--yes")
         await node.kv.delete("other")
@@ -123,7 +123,7 @@ async def test_a_wrong_prefix_delete_is_listed_and_undone_without_overwriting_a_
         assert (await node.kv.get("u/ttl")).expires_at == expires_at
         assert "restored" not in (await restore(node, since))[1].values()
 
-        until = time.time()
+        until = await mark_time()
         await node.kv.put("u/002", "deliberate")
         await restore(node, since, "--overwrite", "--until", str(until))
         assert await read_all(node) == {**before, **kept, "u/002": "deliberate"}

@@ -5,6 +5,7 @@ import re
 import signal
 import socket
 import sqlite3
+import threading
 import time
 from contextlib import closing
 from dataclasses import replace
@@ -18,6 +19,7 @@ from gossip_grpc.cli.times import PastTimeType, format_time
 from gossip_grpc.client import Dot, History, HistoryGap, HistorySource, Origin, Version, VersionState
 from gossip_grpc.core.model import records
 from gossip_grpc.security.access import Role
+from gossip_grpc.storage.journal import Journal
 from tests.cli.test_bulk import command
 from tests.cli.test_history import read_all, restore
 from tests.security.test_access import TOKENS, access, of_role
@@ -26,6 +28,7 @@ from tests.support.networks import eventually
 from tests.support.nodes import agree, cluster, config
 from tests.support.ports import closed_port
 from tests.support.samples import member
+from tests.support.timing import mark_time
 
 MOMENT = 1_700_000_000
 
@@ -112,17 +115,21 @@ async def test_an_isolated_node_restores_keys_only_if_its_peer_has_crashed(fault
         assert await restore(node, "1h", "--timeout=1m") == (6, {"u/1": outcome})
 
 
-async def test_a_delete_at_a_node_without_a_history_is_lost_if_the_others_were_away(tmp_path):
+@pytest.mark.parametrize("opens_late", [False, True])
+async def test_a_delete_at_a_node_without_a_history_is_lost_if_the_others_were_away(tmp_path, monkeypatch, opens_late):
+    has_synced, open_file = threading.Event(), Journal._open_file  # noqa: SLF001  as a slow disk would
     async with Node(config("a")) as a:
         settings = config("b", a, history_prefixes="*", data_dir=str(tmp_path))
         async with Node(settings) as b:
             await agree(a, b)
         await a.kv.put("u/1", "x")
-        await asyncio.sleep(0.01)  # a journal reports its start in milliseconds
-        since = time.time()
+        since = await mark_time()
         await a.kv.delete("u/1")
+        if opens_late:
+            monkeypatch.setattr(Journal, "_open_file", lambda self: has_synced.wait() and open_file(self))
         async with Node(settings) as b:
             await agree(a, b)
+            has_synced.set()
             assert await restore(b, str(since)) == (6, {"u/1": "lost"})
 
 
@@ -180,8 +187,7 @@ async def test_an_undo_reports_a_value_that_no_journal_has_seen(tmp_path, monkey
             await a.kv.put("u/1", "stale")
             await agree(a, b)
         await a.kv.put("u/1", "right")
-        await asyncio.sleep(0.01)  # a journal reports its times in milliseconds
-        since = time.time()
+        since = await mark_time()
         await a.kv.put_many({"u/1": "wrong", "u/new": "x"})
         await asyncio.sleep(0.01)  # so that the journal restarts in a later millisecond
         async with Node(settings) as b:

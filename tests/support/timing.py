@@ -2,6 +2,7 @@
 
 import asyncio
 import sys
+import time
 
 import pytest
 
@@ -32,3 +33,11 @@ async def outlast(monkeypatch: pytest.MonkeyPatch, module, name: str) -> None:
         await asyncio.sleep(getattr(module, name) + 0.001)
     else:
         monkeypatch.setattr(module, name, 0.0)
+
+
+async def mark_time() -> float:
+    """Return a Unix time that is clearly between the earlier writes and the later ones, also in milliseconds."""
+    await asyncio.sleep(0.01)
+    moment = time.time()
+    await asyncio.sleep(0.01)
+    return moment
