@@ -34,12 +34,17 @@ class LaterWinsCheck:
         self._earlier: dict[tuple[str, str], list[tuple[float, Record]]] = defaultdict(list)
         """For each cluster and key: its latest writes, each with the fastest wall clock reading until then."""
 
+    def record_stamp(self, host: SimulatedHost, now: float) -> float:
+        """Note that a host's wall clock has stamped a write, also one of its registry. Returns that clock's time."""
+        wall_time = host.monotonic_time(now) + host.store.wall_offset
+        self._fastest_clock = max(self._fastest_clock, wall_time)
+        return wall_time
+
     def check_write(self, host: SimulatedHost, write: ClientWrite) -> Iterator[str]:
         """Yield a violation if a write that the host has just made loses to a clearly earlier one."""
         if host.engine is None or host.spec.clock is ClockKind.LOGICAL or not write.records:
             return
-        wall_time = host.monotonic_time(write.time) + host.store.wall_offset
-        self._fastest_clock = max(self._fastest_clock, wall_time)
+        wall_time = self.record_stamp(host, write.time)
         is_excused = self._may_distrust_clocks and not host.engine.write_order.is_wall_clock_trusted
         for record in write.records:
             if record.kind is not Kind.REGISTER:

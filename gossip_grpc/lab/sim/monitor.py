@@ -106,6 +106,7 @@ class WorldMonitor:
         world.after_input.append(self._after_input)
         world.after_heal.append(self._after_heal)
         world.after_load.append(self._after_load)
+        world.after_registry_write.append(self._later_wins.record_stamp)
         world.checker = lambda world: [*self.take_violations(), *check_invariants(world)]
         for host in world.hosts.values():
             self._after_input(host)

@@ -34,6 +34,7 @@ class _World(Protocol):
     events: EventQueue
     hosts: dict[str, SimulatedHost]
     after_input: list[Callable[[SimulatedHost], object]]
+    after_registry_write: list[Callable[[SimulatedHost, float], object]]
 
     @property
     def now(self) -> float: ...
@@ -148,7 +149,10 @@ class SimulatedRegistry:
 
     def apply_write(self, work: Callable[[float], _T]) -> _T:
         """Write to the engine."""
-        return work(self._now())
+        result = work(self._now())
+        for observe in self._world.after_registry_write:
+            observe(self.host, self._world.now)
+        return result
 
     def has_address(self, address: str) -> bool:  # noqa: ARG002  the interface
         """No instance runs on a node's machine."""

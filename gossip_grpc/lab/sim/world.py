@@ -78,6 +78,7 @@ class World:
         after_heal: hooks called with a host and its notice when it finds different fingerprints at equal coverage.
         after_load: hooks called with a stopped host and the store loaded from its disk, before it starts.
         after_call: hooks called with a host and its response to a client with a session.
+        after_registry_write: hooks called with a host and the time, when its registry has written a record.
         after_change: hooks called with a host and a membership change in its view.
         after_progress: hooks called with a host whose conditional writes can continue.
     """
@@ -99,6 +100,7 @@ class World:
         self.after_heal: list[Callable[[SimulatedHost, Notice], object]] = []
         self.after_load: list[Callable[[SimulatedHost, Store], object]] = []
         self.after_call: list[Callable[[SimulatedHost, SessionResponse], object]] = []
+        self.after_registry_write: list[Callable[[SimulatedHost, float], object]] = []
         self.after_change: list[Callable[[SimulatedHost, MemberChange], object]] = []
         self.after_progress: list[Callable[[SimulatedHost, DecisionProgress], object]] = []
         self._specs = {spec.name: spec for spec in schedule.clusters}
