@@ -428,7 +428,10 @@ class Registrations:
     def _follow_removal(self, held: LocalInstance, now: float) -> None:
         """Act on another node's write to this node's record."""
         stored = self._store.get(Kind.REGISTER, held.key)
-        if stored is None or stored.origin.node_id == self._store.origin.node_id:
+        if stored is None:  # the write was purged during a partition, and a full sync has dropped the record
+            self._write_with_retry(held.key, now)
+            return
+        if stored.origin.node_id == self._store.origin.node_id:
             return
         if _is_mark(stored):
             self._end_instance(held)
