@@ -360,8 +360,6 @@ class Registrations:
         store, former = self._store, self._engine.view.lifecycle.former_run
         # A restored backup has a new generation, so its instances are stored but not visible.
         records = {} if former is None else {one.slot: one for one in store.leases.bound_to(former.origin, store.now)}
-        # Peers that have reaped this node have purged its instances. The core would write them again, without a holder.
-        records.update((slot, record) for slot, (record, _) in store.leases.dropped.items())
         for key in store.registers.keys.after(instances.PREFIX):
             record = store.registers.get(key)
             if record is not None and record.origin.node_id == store.origin.node_id and not _is_mark(record):
@@ -370,6 +368,10 @@ class Registrations:
         for key, record in records.items():
             if isinstance(key, str) and key.startswith(instances.PREFIX) and key not in self.instances:
                 self._run_guarded(key, partial(self._restore_instance, record, former, now))
+        # Delete the instances that the first sync has dropped, or the core may write them again, without a holder.
+        for key in list(store.leases.dropped):
+            if isinstance(key, str) and key.startswith(instances.PREFIX) and store.registers.get(key) is None:
+                self._write_with_retry(key, now)
 
     def _restore_instance(self, record: Record, former: FormerRun | None, now: float) -> None:
         key, instance = record.slot, instances.instance_of(self._store, record)
@@ -429,7 +431,8 @@ class Registrations:
         """Act on another node's write to this node's record."""
         stored = self._store.get(Kind.REGISTER, held.key)
         if stored is None:  # the write was purged during a partition, and a full sync has dropped the record
-            self._write_with_retry(held.key, now)
+            if any(holder not in TIMED_CLAIMS for holder in held.claims):
+                self._write_with_retry(held.key, now)
             return
         if stored.origin.node_id == self._store.origin.node_id:
             return
