@@ -12,6 +12,10 @@ from collections.abc import Callable, Container, Sequence
 from contextlib import suppress
 from typing import Any, NamedTuple
 
+with suppress(ImportError):  # Windows has neither. A later import would fail without a free descriptor
+    import fcntl
+    import termios
+
 _IP_PKTINFO = 8  # Linux's value; Python 3.11 has no name for it
 _PKTINFO_BYTES = 20
 
@@ -57,9 +61,6 @@ def limit_unacknowledged_time(connection: socket.socket, seconds: float) -> None
 def count_unacknowledged_bytes(connection: socket.socket) -> int:
     """On Linux, return the bytes in a socket's send queue, whether sent or not. Return 0 on other systems."""
     if sys.platform == "linux":
-        import fcntl
-        import termios
-
         with suppress(OSError):
             return int.from_bytes(fcntl.ioctl(connection.fileno(), termios.TIOCOUTQ, bytes(4)), sys.byteorder)
     return 0
