@@ -369,9 +369,9 @@ class Registrations:
             if isinstance(key, str) and key.startswith(instances.PREFIX) and key not in self.instances:
                 self._run_guarded(key, partial(self._restore_instance, record, former, now))
         # Delete the instances that the first sync has dropped, or the core may write them again, without a holder.
-        for key in list(store.leases.dropped):
-            if isinstance(key, str) and key.startswith(instances.PREFIX) and store.registers.get(key) is None:
-                self._write_with_retry(key, now)
+        for slot in list(store.leases.dropped):
+            if isinstance(slot, str) and slot.startswith(instances.PREFIX) and store.registers.get(slot) is None:
+                self._write_with_retry(slot, now)
 
     def _restore_instance(self, record: Record, former: FormerRun | None, now: float) -> None:
         key, instance = record.slot, instances.instance_of(self._store, record)
