@@ -181,7 +181,7 @@ def test_the_workload_finds_a_copy_that_was_never_made(tmp_path, monkeypatch):
     def cut_off_each_node():
         with ExitStack() as stack:
             deployment = Deployment(stack, tmp_path)
-            for machine in deployment.machines:
+            for machine in deployment.machines * 4:  # the writers may not wait for a copy during the first cuts
                 deployment.inject("cut_from_peers", machine, 4)
 
     monkeypatch.setattr(CopyRequests, "ask_for_copy", confirm_without_asking)
