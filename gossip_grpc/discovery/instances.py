@@ -193,7 +193,10 @@ def takes_over(store: Store, new: Record, lost: Record) -> bool:
     if f"/{_HOLDER_MARK}" in new.slot or is_foreign(store, new) != is_foreign(store, lost):
         return False
     pair = describe_records(store, [new, lost])
-    return len(pair) < 2 or (merge.takes_over(*pair) and not merge.defers_to(*pair))
+    if len(pair) < 2:
+        return True
+    # A restored record is no new registration, although its node may have written it after the holder's move.
+    return not stored_instance(new).stored_is_unattended and merge.takes_over(*pair) and not merge.defers_to(*pair)
 
 
 def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:

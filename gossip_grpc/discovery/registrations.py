@@ -13,6 +13,7 @@ node writes the instance's record only if the record would change, so renewals a
 | | it is not another holder's drain | ends `RECONNECT_CLAIM` |
 | | another node has a newer record of that holder | writes even an unchanged record, which becomes the newest |
 | `release`, or a claim expires | it was its holder's last | deletes the leftovers (`merge.py`) that the record hides |
+| | it was restored, and has been taken over | deletes no other record, because its own is the leftover |
 | | the node has no majority | takes no other node for down, so deletes only the records of moved holders |
 | | it has deleted a leftover at a live node | keeps a serving call's claim for `REWRITE_TIMEOUT` |
 | | no claim is left | ends the instance |
@@ -254,7 +255,8 @@ class Registrations:
         with suppress(ProtocolError):  # a leftover that remains still ends with its node's grace period
             is_serving_call = not (holder in TIMED_CLAIMS or claim.is_draining or self.was_deregistered(claim))
             # During a move, the old node would write its record again, and later take this node's for the leftover.
-            has_deleted = not _has_another_call(held, claim) and self._delete_leftovers(held.key)
+            is_moving = _has_another_call(held, claim) or (held.phase is Phase.RESTORED and held.is_yielding)
+            has_deleted = not is_moving and self._delete_leftovers(held.key)
             if has_deleted and is_serving_call and RECONNECT_CLAIM not in held.claims:
                 self._add_timed_claim(held, RECONNECT_CLAIM, claim, now + REWRITE_TIMEOUT)
         if held.claims:

@@ -158,6 +158,11 @@ CASES = {
     "a restored instance yields to a call at another node": Case(
         "1 hold n1 web w1; 2 crash n1 disk; 3 restart n1; 5 hold n2 web w2", "1 n1; 5 n2", 8, "n2"
     ),
+    "a record that was restored after the move leaves the other node's grace period alone": Case(
+        "1 hold n1 web w1; 2 crash n1 disk; 2.5 cut n1 n3 | n2; 3 hold n2 web w1; 3.1 restart n1; 4 heal; 6 leave n2",
+        "1 n1; * n2; 6 n1; * n2; 36 gone",
+        38,
+    ),
     "an instance that has moved is not restored": Case(
         "1 renew n1 web 1h; 2 crash n1 disk; 3 renew n2 web 1h; 5 restart n1", "1 n1; 3 n2", 7, "n2"
     ),
