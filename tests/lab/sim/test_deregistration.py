@@ -1,7 +1,8 @@
-"""A node that has missed a deregistration does not bring the instance back, even after the others have purged it."""
+"""A node that returns after the others have purged its instance brings it back only if nobody has deregistered it."""
 
 import pytest
 
+from gossip_grpc.core.replica import deltas
 from gossip_grpc.discovery.instances import iter_instances
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
@@ -26,3 +27,22 @@ def test_an_instance_without_an_open_call_stays_deregistered(registration, fault
         world.run_until(second)
         assert not list(iter_instances(world.hosts["n1"].store, "db")), second
     assert not list(iter_instances(world.hosts["n3"].store, "db"))
+
+
+@pytest.mark.parametrize("stop", ["leave", "crash"])
+def test_an_instance_with_a_ttl_survives_the_restart_of_a_reaped_node(stop):
+    lines = "cluster 3 retention=4s reap=6s", "at 5s renew n3 db 100s", f"at 10s {stop} n3 disk"
+    purge = "at 12s n1 put a b", "at 13s n1 delete a"  # forces a full sync
+    world = Simulation(parse("\n".join([*lines, *purge, "at 70s restart n3", "end 180s"])), 0)
+    for second, count in (69, 0), (90, 1), (165, 1), (175, 0):
+        world.run_until(second)
+        assert len(list(iter_instances(world.hosts["n1"].store, "db"))) == count, second
+
+
+def test_an_instance_that_the_first_sync_has_dropped_does_not_return_without_a_holder(monkeypatch):
+    monkeypatch.setattr(deltas, "MAX_ABANDONED_ORIGINS", 0)  # the peers have reaped more members than they can name
+    lines = "cluster 3 retention=4s reap=6s", "at 5s hold n3 db r1", "at 10s leave n3 disk"
+    purge = "at 12s n1 put a b", "at 13s n1 delete a"
+    world = Simulation(parse("\n".join([*lines, *purge, "at 70s restart n3", "end 180s"])), 0)
+    world.run_until(179)
+    assert not [name for name, host in world.hosts.items() if list(iter_instances(host.store, "db"))]
