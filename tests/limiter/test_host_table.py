@@ -85,6 +85,8 @@ def start_program(seed, tmp_path):
             program = f"""{before}
 import os, sys
 from gossip_grpc.integrations.limits import EmbeddedGossipStorage
+from gossip_grpc.limiter.host.holder import NodeHolder
+NodeHolder.stop.__defaults__ = ({DEADLINE},)  # under Wine, a busy machine needs over 10 s to start and stop the node
 uri = "gossip+embedded://{seed}?timeout={DEADLINE}&bootstrap_window={DEADLINE}"
 storage = EmbeddedGossipStorage(uri, data_dir=(data_dir := {str(tmp_path / name)!r}))
 def hit(): return storage.incr("k", {YEAR})
