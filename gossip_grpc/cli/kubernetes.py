@@ -7,8 +7,11 @@ import hashlib
 import json
 import re
 import subprocess
+import time
 from collections.abc import Mapping
 from typing import Any
+
+import click
 
 from gossip_grpc.cli.base import EXIT_USAGE, fail, warn
 
@@ -16,6 +19,9 @@ _ACCESS_FILE = "access.toml"
 
 _OWNER_LABEL = "gossip-grpc/nodes"
 """On a token's Secret: the StatefulSet or DaemonSet that accepts the token."""
+
+_RELOAD_TIME = 7.0
+"""Seconds until the nodes use a new access file: the kubelet writes the file, and a node checks it every 5 s."""
 
 _OBJECT_NAME = re.compile(r"[a-z0-9]([-a-z0-9.]*[a-z0-9])?")
 
@@ -61,7 +67,10 @@ class KubernetesRelease:
                 code=EXIT_USAGE,
             )
         entries = {"token": token.encode(), **self._read_authorities()}
-        self.store_access_file(access_text)  # first, because an application may reload its token at once
+        # An application may start, or reload its token, as soon as the Secret is written.
+        if self.store_access_file(access_text):
+            click.echo(f"waiting {_RELOAD_TIME:g} s for the nodes to reload their access file", err=True)
+            time.sleep(_RELOAD_TIME)
         self._write_secret(name, existing, entries, {_OWNER_LABEL: self._name})
 
     def _find_other_owner(self, secret: Any) -> str:
@@ -83,13 +92,18 @@ class KubernetesRelease:
                 return f"belongs to {nodes['metadata']['name']}"
         return ""
 
-    def store_access_file(self, text: str) -> None:
-        """Replace the access file. A changed annotation makes the kubelet update the pods' files at once."""
+    def store_access_file(self, text: str) -> bool:
+        """Replace the access file, and return whether any pod is getting it now.
+
+        A changed annotation makes the kubelet update a pod's files at once.
+        """
         self._write_secret(self.access_secret, self._access, {_ACCESS_FILE: text.encode()}, {})
         mark = hashlib.sha256(text.encode()).hexdigest()[:8]
         command = ["annotate", "pods", f"--selector={self._selector}", "--overwrite", f"gossip-grpc/access-file={mark}"]
-        if subprocess.run([*self._kubectl, *command], capture_output=True, check=False).returncode:
+        done = subprocess.run([*self._kubectl, *command], capture_output=True, check=False)
+        if done.returncode:
             warn("the nodes' pods cannot be annotated, so they may take two minutes to get the change")
+        return b" annotated" in done.stdout
 
     def _read_authorities(self) -> dict[str, bytes]:
         """Return `ca.crt` for clients; nothing if the nodes use no TLS."""

@@ -6,6 +6,7 @@ import base64
 import json
 import os
 import sys
+import time
 from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from click.testing import CliRunner
 from gossip_grpc.cli.root import root
 from gossip_grpc.security import access, cluster_key
 from gossip_grpc.security.chains import find_trust_end
+from gossip_grpc.server.access.certificates import CREDENTIALS_POLL_INTERVAL
 from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.real
@@ -30,6 +32,8 @@ if verb == "get" and rest[0] == "statefulsets,daemonsets":
     print(json.dumps({"items": [json.loads(file.read_text()) for file in folder.glob("statefulset-*")]}))
 elif verb == "get" and (file := folder / f"{rest[0]}-{rest[1]}").exists():
     print(file.read_text())
+elif verb == "annotate" and (folder / "pods").exists():
+    print("pod/nodes-0 annotated")
 elif verb in ("create", "replace"):
     given = json.load(sys.stdin)
     if (folder / "conflict").exists():
@@ -78,6 +82,20 @@ def test_each_application_gets_a_secret_and_earlier_tokens_stay_valid(objects: P
     assert find_trust_end(secret["ca.crt"].encode(), certificate) > 0
     clients = access.parse_access_file("", read_secret(objects, "who")["access.toml"])
     assert [(rights := clients.find_rights(token, ())) and rights.name for token in tokens] == ["web", "api", "web"]
+
+
+def test_an_application_gets_its_token_only_after_running_nodes_have_reloaded(objects, monkeypatch):
+    (objects / "pods").touch()
+    waits = []
+
+    def record_wait(seconds):
+        stored = [(objects / f"secret-{name}").exists() for name in ("who", "web-gossip")]
+        waits.append((seconds > CREDENTIALS_POLL_INTERVAL, stored))
+
+    monkeypatch.setattr(time, "sleep", record_wait)
+    assert create_token("shop/nodes", "web").exit_code == 0
+    assert waits == [(True, [True, False])]
+    assert read_secret(objects, "web-gossip")["token"]
 
 
 @pytest.mark.parametrize(
