@@ -267,4 +267,30 @@ OUTSIDE_THE_POLICY = (
     ),
 )
 
-DIFFERENCES = (*CORRECTED_RESULTS, *CHANGED_BEHAVIOUR, *OUTSIDE_THE_POLICY)
+_RACE = "The test has a race, which the next release has removed from its copy"
+
+CORRECTED_TESTS = (
+    Difference(
+        "0.9.0",
+        _RACE,
+        """a_wait_fails_for_a_lost_write_until_its_task of_two_nodes_that_leave_together_one_leaves
+        an_instance_stays_listed_while_it_fails_over_from_a_stopping nobody_misses_an_instance_whose_node_stops""",
+    ),
+    Difference("0.8.0", _RACE, "a_node_whose_seeds_are_all_down_waits_and_then_starts_alone"),
+    Difference(
+        "0.6.0",
+        _RACE,
+        """departures_omit_members_that_departed_earlier a_watch_retries_for_as_long_as_reconnect_allows
+        a_watch_looks_for_a_node_for_as_long_as_it_is_told_to""",
+    ),
+    Difference(
+        "0.3.0",
+        _RACE,
+        """a_program_is_registered_while_it_runs_and_drained signals_are_forwarded_and_a_second_stop_signal
+        a_program_gets_other_signals_and_after a_client_that_stops_reading_is_disconnected_and_resumes
+        departures_include_a_member_that_the_next_node_has_already_reaped""",
+    ),
+)
+"""A test's released copies keep a race that is removed later. List them here, because the corrected copy still runs."""
+
+DIFFERENCES = (*CORRECTED_RESULTS, *CHANGED_BEHAVIOUR, *OUTSIDE_THE_POLICY, *CORRECTED_TESTS)
