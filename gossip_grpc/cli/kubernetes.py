@@ -60,18 +60,25 @@ class KubernetesRelease:
         """Replace the access file, and store the token with the CA certificate in the Secret `name`."""
         if not _OBJECT_NAME.fullmatch(name) or name in (*self._tls_secrets, self.access_secret):
             fail(f"{name!r} cannot name the token's Secret; use a --name of a-z, 0-9 and -", code=EXIT_USAGE)
+        self._get_token_secret(name)
+        entries = {"token": token.encode(), **self._read_authorities()}
+        is_reloading = self.store_access_file(access_text)
+        try:
+            if is_reloading:  # an application may start, or reload its token, as soon as the Secret is written
+                click.echo(f"waiting {_RELOAD_TIME:g} s for the nodes to reload their access file", err=True)
+                time.sleep(_RELOAD_TIME)
+        finally:  # also after Ctrl-C, because `token revoke --keep-newest` would keep a token that no Secret has
+            self._write_secret(name, self._get_token_secret(name), entries, {_OWNER_LABEL: self._name})
+
+    def _get_token_secret(self, name: str) -> Any:
+        """Return a token's Secret if it exists, and fail if this release must not replace it."""
         if (existing := self._get_object("secret", name)) and (owner := self._find_other_owner(existing)):
             fail(
                 f"the Secret {name} {owner}, so nothing was changed. Choose another with --secret, or delete it if no "
                 "application uses it",
                 code=EXIT_USAGE,
             )
-        entries = {"token": token.encode(), **self._read_authorities()}
-        # An application may start, or reload its token, as soon as the Secret is written.
-        if self.store_access_file(access_text):
-            click.echo(f"waiting {_RELOAD_TIME:g} s for the nodes to reload their access file", err=True)
-            time.sleep(_RELOAD_TIME)
-        self._write_secret(name, existing, entries, {_OWNER_LABEL: self._name})
+        return existing
 
     def _find_other_owner(self, secret: Any) -> str:
         """Say whose Secret this is, unless it is this release's or unused. Up to 0.9.0, Secrets had no label."""

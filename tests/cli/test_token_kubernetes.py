@@ -98,6 +98,26 @@ def test_an_application_gets_its_token_only_after_running_nodes_have_reloaded(ob
     assert read_secret(objects, "web-gossip")["token"]
 
 
+@pytest.mark.parametrize("event", ["interrupt", "edit"])
+def test_the_newest_token_is_stored_whatever_happens_during_the_wait(objects, monkeypatch, event):
+    create_token("shop/nodes", "web")
+    (objects / "pods").touch()
+
+    def disturb_wait(_):
+        if event == "interrupt":
+            raise KeyboardInterrupt
+        secret = json.loads((objects / "secret-web-gossip").read_text())
+        secret["data"]["note"] = ""
+        (objects / "secret-web-gossip").write_text(json.dumps(secret))
+
+    monkeypatch.setattr(time, "sleep", disturb_wait)
+    assert (create_token("shop/nodes", "web").exit_code == 0) == (event == "edit")
+    CliRunner().invoke(root, ["token", "revoke", "web", "--keep-newest", "--kubernetes=shop/nodes"])
+    secret = read_secret(objects, "web-gossip")
+    assert access.token_hash(secret["token"]) in read_secret(objects, "who")["access.toml"]
+    assert ("note" in secret) == (event == "edit")
+
+
 @pytest.mark.parametrize(
     ("target", "name", "error"),
     [
