@@ -2,6 +2,7 @@
 
 import pytest
 
+from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica import deltas
 from gossip_grpc.discovery.instances import iter_instances
 from gossip_grpc.lab.sim.actions import Simulation
@@ -46,3 +47,12 @@ def test_an_instance_that_the_first_sync_has_dropped_does_not_return_without_a_h
     world = Simulation(parse("\n".join([*lines, *purge, "at 70s restart n3", "end 180s"])), 0)
     world.run_until(179)
     assert not [name for name, host in world.hosts.items() if list(iter_instances(host.store, "db"))]
+
+
+def test_a_value_that_has_expired_while_its_node_was_down_is_not_written_again():
+    lines = "cluster 3 retention=4s reap=6s", "at 5s n3 put k v node-bound ttl=100s", "at 10s leave n3 disk"
+    purge = "at 12s n1 put a b", "at 13s n1 delete a"
+    later = [f"at 69s skew {name} +60s" for name in ("n1", "n2", "n3")]  # past the TTL, while n3's timer has time left
+    world = Simulation(parse("\n".join([*lines, *purge, *later, "at 70s restart n3", "end 90s"])), 0)
+    world.run_until(80)
+    assert not [name for name, host in world.hosts.items() if host.store.get(Kind.REGISTER, "k")]
