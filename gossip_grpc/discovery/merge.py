@@ -72,8 +72,12 @@ def merge_records(records: Collection[NodeRecord]) -> NodeRecord:
 
 
 def defers_to(one: NodeRecord, other: NodeRecord) -> bool:
-    """Whether a record awaits its first check, while an older one has passed its own."""
-    return one.is_unverified and other.is_healthy and other.is_checked and other.version < one.version
+    """Whether a record awaits its first check, while an older one has passed its own.
+
+    An unverified record without a check was restored and awaits its holder, so any healthy record knows better.
+    """
+    knows_better = other.is_healthy and (other.is_checked or not one.is_checked)
+    return one.is_unverified and knows_better and other.version < one.version
 
 
 def is_leftover(one: NodeRecord, records: Collection[NodeRecord]) -> bool:

@@ -4,7 +4,7 @@ import pytest
 
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica import deltas
-from gossip_grpc.discovery.instances import iter_instances
+from gossip_grpc.discovery.instances import HEALTHY, iter_instances
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 
@@ -56,3 +56,13 @@ def test_a_value_that_has_expired_while_its_node_was_down_is_not_written_again()
     world = Simulation(parse("\n".join([*lines, *purge, *later, "at 70s restart n3", "end 90s"])), 0)
     world.run_until(80)
     assert not [name for name, host in world.hosts.items() if host.store.get(Kind.REGISTER, "k")]
+
+
+@pytest.mark.parametrize("cluster", ["cluster 3", "cluster 3 retention=60s reap=60s"])
+def test_a_restored_instance_that_awaits_its_renewal_hides_no_healthy_registration(cluster):
+    lines = cluster, "at 5s renew n3 db 300s", "at 10s leave n3 disk", "at 11s hold n1 db w1"
+    purge = "at 12s n1 put a b", "at 13s n1 delete a"
+    world = Simulation(parse("\n".join([*lines, *purge, "at 400s restart n3", "end 430s"])), 0)
+    world.run_until(420)
+    for host in world.hosts.values():
+        assert [(one.node_id, one.health) for _, one in iter_instances(host.store, "db")] == [("n1", HEALTHY)]
