@@ -60,7 +60,7 @@ class KubernetesRelease:
         """Replace the access file, and store the token with the CA certificate in the Secret `name`."""
         if not _OBJECT_NAME.fullmatch(name) or name in (*self._tls_secrets, self.access_secret):
             fail(f"{name!r} cannot name the token's Secret; use a --name of a-z, 0-9 and -", code=EXIT_USAGE)
-        self._get_token_secret(name)
+        self._get_token_secret(name)  # fails before the access file changes
         entries = {"token": token.encode(), **self._read_authorities()}
         is_reloading = self.store_access_file(access_text)
         try:
