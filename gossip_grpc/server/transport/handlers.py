@@ -210,14 +210,17 @@ async def _response_writer(context: Any, kind: Any, cluster: str) -> AsyncIterat
     """
     keepalive = empty(kind).SerializeToString()
     keepalive_task: asyncio.Task[None] | None = None
-    is_writing = False
+    interval = keepalive_interval_of(context)
+    is_writing, needs_headers = False, bool(cluster or interval)
+    headers_lock = asyncio.Lock()
 
     async def send(data: bytes) -> None:
-        nonlocal cluster
+        nonlocal needs_headers
         timer.record_activity()
-        if cluster:
-            name, cluster = cluster, ""
-            await context.send_initial_metadata(((CLUSTER, name),))
+        if needs_headers:
+            needs_headers = False
+            async with headers_lock:
+                await context.send_initial_metadata(((CLUSTER, cluster),) if cluster else ())
         await context.write(data)
 
     async def write(data: bytes) -> None:
@@ -237,8 +240,13 @@ async def _response_writer(context: Any, kind: Any, cluster: str) -> AsyncIterat
                 lambda task: task.cancelled() or task.exception()
             )  # the caller may be gone
 
-    with KeepaliveTimer(keepalive_interval_of(context), end_silence) as timer:
-        yield write
+    try:
+        with KeepaliveTimer(interval, end_silence) as timer:
+            yield write
+    finally:
+        # While a keepalive's headers are in flight, grpcio would add headers to the status, fail, and never end the
+        # call. The keepalive itself is not awaited, because a caller that does not read can block it.
+        await headers_lock.acquire()
 
 
 class UnknownMethodHandler(grpc.GenericRpcHandler):
