@@ -14,6 +14,7 @@ from typing import Any
 import click
 
 from gossip_grpc.cli.base import EXIT_USAGE, fail, warn
+from gossip_grpc.cli.termination import on_termination
 
 _ACCESS_FILE = "access.toml"
 
@@ -62,13 +63,23 @@ class KubernetesRelease:
             fail(f"{name!r} cannot name the token's Secret; use a --name of a-z, 0-9 and -", code=EXIT_USAGE)
         self._get_token_secret(name)  # fails before the access file changes
         entries = {"token": token.encode(), **self._read_authorities()}
-        is_reloading = self.store_access_file(access_text)
-        try:
-            if is_reloading:  # an application may start, or reload its token, as soon as the Secret is written
-                click.echo(f"waiting {_RELOAD_TIME:g} s for the nodes to reload their access file", err=True)
-                time.sleep(_RELOAD_TIME)
-        finally:  # also after Ctrl-C, because `token revoke --keep-newest` would keep a token that no Secret has
+
+        def write_token() -> None:
             self._write_secret(name, self._get_token_secret(name), entries, {_OWNER_LABEL: self._name})
+
+        self._write_access_file(access_text)
+        # However the command ends from here on, `token revoke --keep-newest` must not keep a token that no Secret has.
+        with on_termination(write_token):
+            try:
+                if self._annotate_pods(access_text):  # an application may use the token as soon as it is written
+                    click.echo(
+                        f"waiting {_RELOAD_TIME:g} s for the nodes to reload their access file; "
+                        "Ctrl-C stores the token at once",
+                        err=True,
+                    )
+                    time.sleep(_RELOAD_TIME)
+            finally:
+                write_token()
 
     def _get_token_secret(self, name: str) -> Any:
         """Return a token's Secret if it exists, and fail if this release must not replace it."""
@@ -99,13 +110,17 @@ class KubernetesRelease:
                 return f"belongs to {nodes['metadata']['name']}"
         return ""
 
-    def store_access_file(self, text: str) -> bool:
-        """Replace the access file, and return whether any pod is getting it now.
+    def store_access_file(self, text: str) -> None:
+        """Replace the access file, and have it delivered to the pods."""
+        self._write_access_file(text)
+        self._annotate_pods(text)
 
-        A changed annotation makes the kubelet update a pod's files at once.
-        """
+    def _write_access_file(self, text: str) -> None:
         self._write_secret(self.access_secret, self._access, {_ACCESS_FILE: text.encode()}, {})
-        mark = hashlib.sha256(text.encode()).hexdigest()[:8]
+
+    def _annotate_pods(self, access_text: str) -> bool:
+        """Make the kubelet update the pods' files at once, and return whether there is any such pod."""
+        mark = hashlib.sha256(access_text.encode()).hexdigest()[:8]
         command = ["annotate", "pods", f"--selector={self._selector}", "--overwrite", f"gossip-grpc/access-file={mark}"]
         done = subprocess.run([*self._kubectl, *command], capture_output=True, check=False)
         if done.returncode:

@@ -1,4 +1,4 @@
-"""Deletes a command's unfinished files when a signal ends the process, which skips all `finally` blocks."""
+"""Cleans up after a command when a signal ends the process, which skips all `finally` blocks."""
 
 from __future__ import annotations
 

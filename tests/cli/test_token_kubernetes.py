@@ -5,6 +5,8 @@ from __future__ import annotations
 import base64
 import json
 import os
+import signal
+import subprocess
 import sys
 import time
 from datetime import UTC, datetime
@@ -24,7 +26,7 @@ from tests.support.releases import ROOT
 pytestmark = pytest.mark.real
 
 KUBECTL = """
-import json, pathlib, sys
+import json, os, pathlib, sys
 namespace, verb, *rest = sys.argv[1:]
 assert namespace == "--namespace=shop"
 folder = pathlib.Path(sys.argv[0]).parent
@@ -32,6 +34,9 @@ if verb == "get" and rest[0] == "statefulsets,daemonsets":
     print(json.dumps({"items": [json.loads(file.read_text()) for file in folder.glob("statefulset-*")]}))
 elif verb == "get" and (file := folder / f"{rest[0]}-{rest[1]}").exists():
     print(file.read_text())
+elif verb == "annotate" and (folder / "signal").exists():
+    os.kill(os.getppid(), int((folder / "signal").read_text()))
+    print("pod/nodes-0 annotated")
 elif verb == "annotate" and (folder / "pods").exists():
     print("pod/nodes-0 annotated")
 elif verb in ("create", "replace"):
@@ -116,6 +121,19 @@ def test_the_newest_token_is_stored_whatever_happens_during_the_wait(objects, mo
     secret = read_secret(objects, "web-gossip")
     assert access.token_hash(secret["token"]) in read_secret(objects, "who")["access.toml"]
     assert ("note" in secret) == (event == "edit")
+
+
+@pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP"])
+def test_a_signal_after_the_access_file_has_changed_still_stores_the_token(objects, name):
+    (objects / "signal").write_text(str(int(getattr(signal, name))))
+    # The tests may run with these signals ignored, as under nohup.
+    program = (
+        "import signal; from gossip_grpc.cli.root import root; signal.signal(signal.SIGHUP, signal.SIG_DFL); "
+        "signal.signal(signal.SIGINT, signal.default_int_handler); root()"
+    )
+    arguments = ["token", "new", "--kubernetes=shop/nodes", "--role=write", "--name=web"]
+    assert subprocess.run([sys.executable, "-c", program, *arguments], timeout=30, check=False).returncode != 0
+    assert access.token_hash(read_secret(objects, "web-gossip")["token"]) in read_secret(objects, "who")["access.toml"]
 
 
 @pytest.mark.parametrize(
