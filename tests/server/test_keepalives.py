@@ -18,13 +18,17 @@ pytestmark = pytest.mark.real  # the race is inside grpcio
 
 @pytest.mark.parametrize("cluster", ["shop", ""], ids=["named", "unnamed"])
 @pytest.mark.parametrize("code", [grpc.StatusCode.OK, grpc.StatusCode.INVALID_ARGUMENT], ids=["ends", "fails"])
-@pytest.mark.parametrize("keepalives", [1, 2])
-async def test_a_stream_that_ends_during_a_keepalive_gets_its_status(cluster, code, keepalives):
+@pytest.mark.parametrize(("keepalives", "has_started"), [(1, True), (2, True), (1, False)])
+async def test_a_stream_that_ends_during_a_keepalive_gets_its_status(cluster, code, keepalives, has_started):
     class Ending(Servicer):
         async def Watch(self, request, caller):
             await asyncio.sleep((keepalives - 0.5) * MIN_KEEPALIVE_INTERVAL)
-            time.sleep(MIN_KEEPALIVE_INTERVAL)  # noqa: ASYNC251  the keepalive becomes due during this stall
-            await asyncio.sleep(1e-9)  # the keepalive starts, and this task resumes in the same turn of the loop
+            # The keepalive becomes due during the stall. This task resumes in the turn of the loop in which the
+            # keepalive starts, after or before it, as their timers are ordered.
+            resumed = asyncio.get_running_loop().create_future()
+            resumed.get_loop().call_later(MIN_KEEPALIVE_INTERVAL if has_started else 0, resumed.set_result, None)
+            time.sleep(MIN_KEEPALIVE_INTERVAL)  # noqa: ASYNC251
+            await resumed
             if code is not grpc.StatusCode.OK:
                 raise LocalError("too late")
             for response in ():
@@ -43,5 +47,8 @@ async def test_a_stream_that_ends_during_a_keepalive_gets_its_status(cluster, co
                 async for keepalive in call:
                     assert keepalive == b""
             assert await call.code() is code
+        for task in asyncio.all_tasks():
+            if "_response_writer" in task.get_coro().__qualname__:
+                assert (await asyncio.wait([task], timeout=5))[0], "the keepalive's task never ends"
     finally:
         await server.stop(0)

@@ -244,6 +244,8 @@ async def _response_writer(context: Any, kind: Any, cluster: str) -> AsyncIterat
         with KeepaliveTimer(interval, end_silence) as timer:
             yield write
     finally:
+        if needs_headers and keepalive_task is not None:  # the task has not started, and would wait for the lock
+            keepalive_task.cancel()
         # While a keepalive's headers are in flight, grpcio would add headers to the status, fail, and never end the
         # call. The keepalive itself is not awaited, because a caller that does not read can block it.
         await headers_lock.acquire()
