@@ -76,8 +76,8 @@ def defers_to(one: NodeRecord, other: NodeRecord) -> bool:
 
     An unverified record without a check was restored and awaits its holder, so any healthy record knows better.
     """
-    knows_better = other.is_healthy and (other.is_checked or not one.is_checked)
-    return one.is_unverified and knows_better and other.version < one.version
+    has_passed_check = other.is_checked and other.version < one.version
+    return one.is_unverified and other.is_healthy and (has_passed_check or not one.is_checked)
 
 
 def is_leftover(one: NodeRecord, records: Collection[NodeRecord]) -> bool:

@@ -66,3 +66,20 @@ def test_a_restored_instance_that_awaits_its_renewal_hides_no_healthy_registrati
     world.run_until(420)
     for host in world.hosts.values():
         assert [(one.node_id, one.health) for _, one in iter_instances(host.store, "db")] == [("n1", HEALTHY)]
+
+
+@pytest.mark.parametrize("failure", ["crash", "leave"])
+def test_a_restored_instance_that_awaits_its_renewal_hides_no_newer_one_in_its_grace_period(failure):
+    lines = "cluster 3", "at 5s renew n3 db 30s", "at 10s leave n3 disk", "at 60s restart n3"
+    later = "at 63s hold n1 db w1", f"at 65s {failure} n1 disk", "end 100s"
+    world = Simulation(parse("\n".join([*lines, *later])), 0)
+    for second in range(64, 95):
+        world.run_until(second)
+        assert [one.health for _, one in iter_instances(world.hosts["n2"].store, "db")] == [HEALTHY], second
+
+
+def test_a_restored_instance_that_is_never_renewed_ends_the_record_from_which_it_had_moved():
+    moves = "at 2s renew n3 db 300s", "at 5s leave n3 disk", "at 7s renew n1 db 10s", "at 9s leave n1 disk"
+    world = Simulation(parse("\n".join(["cluster 3", *moves, "at 30s restart n1", "at 60s restart n3", "end 80s"])), 0)
+    world.run_until(70)
+    assert not [name for name, host in world.hosts.items() if list(iter_instances(host.store, "db"))]
