@@ -279,7 +279,8 @@ class WorldMonitor:
             rotten = {key for _, _, key in self._world.history.rots}
             suspects = [one for one in deletions if not (one[0].kind is Kind.REGISTER and one[0].slot in rotten)]
             suspects = [one for one in suspects if one[0].dot not in self._world.history.lost]
-            found = [f"ghosts: {ghost} (at {self._world.now:.3f} s)" for ghost in find_ghosts(host, suspects)]
+            ghosts = find_ghosts(host, suspects, self._world.reaped_writes)
+            found = [f"ghosts: {ghost} (at {self._world.now:.3f} s)" for ghost in ghosts]
             self._violations += found[: max(0, _MAX_GHOSTS - len(self._violations))]
 
     def _check_shares(self) -> None:

@@ -16,7 +16,7 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange
 from gossip_grpc.core.messages import CommitRequest, DecisionProgress, HostProbe, Notice, StepDown
 from gossip_grpc.core.model.promise import Promise
-from gossip_grpc.core.model.records import Kind, Origin, Record
+from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
@@ -74,6 +74,7 @@ class World:
         connections: the connections that carry the links between neighbours.
         failures: failed expectations, one line each.
         reaped: the IDs of the members that any node has ever reaped.
+        reaped_writes: the dots that clients had written at those members before they were reaped.
         after_input: hooks called with a host when it starts, and after every input of its engine.
         after_heal: hooks called with a host and its notice when it finds different fingerprints at equal coverage.
         after_load: hooks called with a stopped host and the store loaded from its disk, before it starts.
@@ -96,6 +97,7 @@ class World:
         self.notices: list[tuple[float, str, Notice]] = []
         self.failures: list[str] = []
         self.reaped: set[str] = set()
+        self.reaped_writes: set[Dot] = set()
         self.after_input: list[Callable[[SimulatedHost], object]] = []
         self.after_heal: list[Callable[[SimulatedHost, Notice], object]] = []
         self.after_load: list[Callable[[SimulatedHost, Store], object]] = []
@@ -333,6 +335,8 @@ class World:
     def _on_member_change(self, host: SimulatedHost, change: MemberChange) -> None:
         if change.after is None:
             self.reaped.add(change.node_id)
+            writes = (write for write in self.history.writes if write.node == change.node_id)
+            self.reaped_writes.update(dot for write in writes for dot in write.dots)
         for hook in self.after_change:
             hook(host, change)
         if self.trace is not None:

@@ -1,6 +1,8 @@
-"""The monitor's readiness check for joining nodes, and the cases that the protocol allows."""
+"""The monitor's checks of joining nodes and of deleted values, and the cases that the protocol allows."""
 
 from __future__ import annotations
+
+import pytest
 
 from gossip_grpc.lab.sim import faults
 from gossip_grpc.lab.sim.actions import Simulation
@@ -60,3 +62,28 @@ def test_a_new_process_inherits_no_blackholed_connection() -> None:
     engine = world.hosts["n2"].engine
     assert engine is not None
     assert engine.ready
+
+
+OUTAGES = {
+    "never": "",
+    "before the write": "at 1s cut n1 | n2 n3\nat 30s heal\n",
+    "after the write": "at 41s cut n1 | n2 n3\nat 70s heal\n",
+}
+
+
+@pytest.mark.parametrize("is_purged", [False, True])
+@pytest.mark.parametrize("reaped", OUTAGES)
+@pytest.mark.parametrize("option", ["", "ttl=600s", "node-bound"])
+def test_a_deleted_value_may_return_only_with_its_reaped_node_after_the_purge(option, reaped, is_purged) -> None:
+    writes = f"at 40s n1 put k v {option}\nat 80s cut n1 | n2 n3\nat 80100ms n2 delete k\n"
+    world = Simulation(parse(f"cluster 3 reap=6s\n{OUTAGES[reaped]}{writes}end 81s"), 0)
+    monitor = WorldMonitor(world)
+    world.run_until(80.2)
+    assert ("n1" in world.reaped) == (reaped != "never")
+    store, [deletion] = world.hosts["n1"].store, world.history.writes[-1].dots
+    store.coverage.add(*deletion)
+    if is_purged:
+        store.garbage.raise_floor(*deletion)
+    world.write("n1", "put", "other", "v")  # the monitor checks a store when it changes
+    is_allowed = option == "node-bound" and reaped == "after the write" and is_purged
+    assert any(found.startswith("ghosts") for found in monitor.take_violations()) != is_allowed

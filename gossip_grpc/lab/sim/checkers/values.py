@@ -6,6 +6,7 @@ from collections import defaultdict
 from collections.abc import Iterable, Iterator, Set
 from typing import Any
 
+from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.model.records import (
     Dot,
     Kind,
@@ -22,7 +23,7 @@ Deletion = tuple[Record, Set[Dot]]
 """A tombstone (or a record that will become one) as it was written, and the dots that its writer had seen."""
 
 
-def check_ghosts(_world: World, truth: GroundTruth) -> Iterator[str]:
+def check_ghosts(world: World, truth: GroundTruth) -> Iterator[str]:
     """A node that covers a deletion serves no value that the deleter had seen."""
     deletions = [
         (record, write.seen_dots)
@@ -31,11 +32,15 @@ def check_ghosts(_world: World, truth: GroundTruth) -> Iterator[str]:
         if record.deletes and (record.kind, record.slot) not in truth.rotten
     ]
     for host in truth.hosts:
-        yield from find_ghosts(host, deletions)
+        yield from find_ghosts(host, deletions, world.reaped_writes)
 
 
-def find_ghosts(host: SimulatedHost, deletions: Iterable[Deletion]) -> Iterator[str]:
-    """Report values that a host serves although it covers their deletions."""
+def find_ghosts(host: SimulatedHost, deletions: Iterable[Deletion], reaped_writes: Set[Dot]) -> Iterator[str]:
+    """Report values that a host serves although it covers their deletions.
+
+    The documented exception: a node-bound value among `reaped_writes` returns if its deletion has been purged. Peers
+    purge all values of a reaped node, so without the tombstone a deleted one looks like those that must return.
+    """
     store = host.store
     for tombstone, seen in deletions:
         slot: Any = tombstone.slot
@@ -47,6 +52,9 @@ def find_ghosts(host: SimulatedHost, deletions: Iterable[Deletion]) -> Iterator[
             or held.dot == tombstone.dot
             or not store.coverage.covers(tombstone.origin, tombstone.sequence)
         ):
+            continue
+        was_abandoned = held.is_lease and lease_of(held).node_bound and held.dot in reaped_writes
+        if was_abandoned and is_purged(store, tombstone):
             continue
         if held.content[0] <= tombstone.content[0] if tombstone.kind is Kind.SET_ELEMENT else held.dot in seen:
             yield f"{host.name} shows {format_record(held)} of {held.dot} and covers its deletion {tombstone.dot}"
