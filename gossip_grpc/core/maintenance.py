@@ -67,7 +67,7 @@ class Maintenance:
         self._lifecycle.update_derived_state(now)  # a reaped member must not be selected for the round
         self.purge_batch(now)
         if self._lifecycle.stage is Stage.READY and not self._inbound.is_busy:
-            self._past_members.tick(now)
+            self._past_members.tick(now, self._failure_detection.paused_seconds)
         self._stats.expired = self._store.leases.expired
 
     def purge_batch(self, now: float) -> None:
