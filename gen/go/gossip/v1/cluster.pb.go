@@ -1282,20 +1282,18 @@ type ClusterServiceGetStatusResponse struct {
 	ResidentBytes uint64 `protobuf:"varint,51,opt,name=resident_bytes,json=residentBytes,proto3" json:"resident_bytes,omitempty"`
 	// The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md.
 	Zones []*ZoneStatus `protobuf:"bytes,70,rep,name=zones,proto3" json:"zones,omitempty"`
-	// The writes of this node that no other member is known to have. Absent if the node is meant to run alone, and from
-	// release 0.7.0 and older ones.
+	// The writes of this node that no other member is known to have. Absent if the node is meant to run alone.
 	OnlyAtNode *UnconfirmedWrites `protobuf:"bytes,80,opt,name=only_at_node,json=onlyAtNode,proto3" json:"only_at_node,omitempty"`
 	// The writes of this node's site that no other site is known to have. Absent unless the cluster has several sites.
 	OnlyAtSite *UnconfirmedWrites `protobuf:"bytes,81,opt,name=only_at_site,json=onlyAtSite,proto3" json:"only_at_site,omitempty"`
-	// The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins, and
-	// from release 0.7.0 and older ones.
+	// The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins.
 	DecidingMember string `protobuf:"bytes,82,opt,name=deciding_member,json=decidingMember,proto3" json:"deciding_member,omitempty"`
 	// Whether a majority confirms the conditional writes of this node's site: all its members obey `strict_conditions`.
 	HasStrictConditions bool `protobuf:"varint,83,opt,name=has_strict_conditions,json=hasStrictConditions,proto3" json:"has_strict_conditions,omitempty"`
-	// Whether those writes are also linearizable, whole batches and failed conditions included: no member runs 0.9.0.
+	// Whether those writes are also linearizable, whole batches and failed conditions included.
 	HasLinearizableConditions bool `protobuf:"varint,84,opt,name=has_linearizable_conditions,json=hasLinearizableConditions,proto3" json:"has_linearizable_conditions,omitempty"`
 	// The node IDs of the voters on this site's conditional writes, sorted. Empty without `strict_conditions`, while the
-	// node knows none, and from nodes up to 0.10.0.
+	// node knows none.
 	SiteVoters []string `protobuf:"bytes,85,rep,name=site_voters,json=siteVoters,proto3" json:"site_voters,omitempty"`
 	// The node's setting `initial_voters`, sorted. If it is empty, a strict site's first voters are guessed.
 	InitialVoters []string `protobuf:"bytes,86,rep,name=initial_voters,json=initialVoters,proto3" json:"initial_voters,omitempty"`
@@ -1303,9 +1301,9 @@ type ClusterServiceGetStatusResponse struct {
 	// The wording may change.
 	Advice []string `protobuf:"bytes,87,rep,name=advice,proto3" json:"advice,omitempty"`
 	// The TLS of the listeners `peer`, `client` and, if the node has one, `http`: `off`, `on`, `mutual` (callers need a
-	// certificate) or `except-loopback`. Empty from nodes up to 0.9.0.
+	// certificate) or `except-loopback`.
 	Tls map[string]string `protobuf:"bytes,100,rep,name=tls,proto3" json:"tls,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The gRPC implementation that serves the client port: `grpcio` or `nghttp2`. Empty from nodes up to 0.9.0.
+	// The gRPC implementation that serves the client port: `grpcio` or `nghttp2`.
 	ClientEngine  string `protobuf:"bytes,110,opt,name=client_engine,json=clientEngine,proto3" json:"client_engine,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2190,8 +2188,7 @@ type ClusterServiceWatchMembersRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// As in KeyValueService.Watch. Empty for a new watch.
 	ResumeToken string `protobuf:"bytes,1,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
-	// Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-	// the kinds that they know.
+	// Whether to send SYNC whenever the node's sync status changes. Default: false.
 	ReportSync    bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -2652,7 +2649,7 @@ type ClusterServiceLeaveResponse struct {
 	// How many peers have acknowledged that the node has left.
 	Peers uint32 `protobuf:"varint,1,opt,name=peers,proto3" json:"peers,omitempty"`
 	// The writes that the node has left behind, because no other member has confirmed them in time. They return to the
-	// cluster only if the node has a disk, and starts again. 0 from release 0.7.0 and older ones.
+	// cluster only if the node has a disk, and starts again.
 	UnconfirmedWrites uint64 `protobuf:"varint,2,opt,name=unconfirmed_writes,json=unconfirmedWrites,proto3" json:"unconfirmed_writes,omitempty"`
 	unknownFields     protoimpl.UnknownFields
 	sizeCache         protoimpl.SizeCache
@@ -2884,8 +2881,7 @@ type ClusterServiceWaitForCopiesRequest struct {
 	// How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: until shortly before
 	// the deadline, or 5 s without one.
 	Timeout *durationpb.Duration `protobuf:"bytes,6,opt,name=timeout,proto3" json:"timeout,omitempty"`
-	// Whether to wait for all writes that the connected node has, besides those of `session`. Nodes up to 0.8.0 ignore
-	// this field. Default: false.
+	// Whether to wait for all writes that the connected node has, besides those of `session`. Default: false.
 	AllWrites     bool `protobuf:"varint,7,opt,name=all_writes,json=allWrites,proto3" json:"all_writes,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -3425,7 +3421,7 @@ type ClusterServiceWatchNodeResponse struct {
 	ShouldRebalance bool `protobuf:"varint,8,opt,name=should_rebalance,json=shouldRebalance,proto3" json:"should_rebalance,omitempty"`
 	// Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works.
 	// Prefer any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays
-	// true, except in version 0.7.0.
+	// true.
 	DiskProblem   string `protobuf:"bytes,9,opt,name=disk_problem,json=diskProblem,proto3" json:"disk_problem,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -77,15 +77,14 @@ type ClusterServiceClient interface {
 	Leave(ctx context.Context, in *ClusterServiceLeaveRequest, opts ...grpc.CallOption) (*ClusterServiceLeaveResponse, error)
 	// Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
 	// a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
-	// DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
-	// 0.7.0 return UNIMPLEMENTED.
+	// DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
 	LeaveAfterHandover(ctx context.Context, in *ClusterServiceLeaveAfterHandoverRequest, opts ...grpc.CallOption) (*ClusterServiceLeaveAfterHandoverResponse, error)
 	// Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
 	// survives the loss of this node, but can still lose a conflict against a concurrent write.
 	//
 	// A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-	// names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
-	// lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+	// names the members that have confirmed. If a write was lost with its node, the error is DATA_LOSS, reason
+	// SESSION_LOST.
 	//
 	// Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
 	// library therefore follows these rules, even if it keeps no session for reads:
@@ -342,15 +341,14 @@ type ClusterServiceServer interface {
 	Leave(context.Context, *ClusterServiceLeaveRequest) (*ClusterServiceLeaveResponse, error)
 	// Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
 	// a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
-	// DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
-	// 0.7.0 return UNIMPLEMENTED.
+	// DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
 	LeaveAfterHandover(context.Context, *ClusterServiceLeaveAfterHandoverRequest) (*ClusterServiceLeaveAfterHandoverResponse, error)
 	// Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
 	// survives the loss of this node, but can still lose a conflict against a concurrent write.
 	//
 	// A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-	// names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
-	// lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+	// names the members that have confirmed. If a write was lost with its node, the error is DATA_LOSS, reason
+	// SESSION_LOST.
 	//
 	// Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
 	// library therefore follows these rules, even if it keeps no session for reads:

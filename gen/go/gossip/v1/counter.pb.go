@@ -1771,8 +1771,7 @@ type CounterServiceWatchRequest struct {
 	ResumeToken string `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// The snapshot reflects at least the writes that this session has seen, as in Get. Absent: no wait.
 	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
-	// Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-	// the kinds that they know.
+	// Whether to send SYNC whenever the node's sync status changes. Default: false.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
 	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`

@@ -83,11 +83,11 @@ func (InstanceHealth) EnumDescriptor() ([]byte, []int) {
 	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{0}
 }
 
-// Why an instance is not served, for programs to decide by. Since 0.8.0.
+// Why an instance is not served, for programs to decide by.
 type InstanceCause int32
 
 const (
-	// None of the causes below applies, or the node is older than 0.8.0.
+	// None of the causes below applies.
 	InstanceCause_INSTANCE_CAUSE_UNSPECIFIED InstanceCause = 0
 	// The instance is unhealthy only because nothing has confirmed it since it was registered or its node restarted. Older
 	// nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
@@ -647,10 +647,10 @@ type DiscoveryServiceHoldRequest struct {
 	// The instance.
 	Registration *Registration `protobuf:"bytes,1,opt,name=registration,proto3" json:"registration,omitempty"`
 	// Whether to set `sync` in the responses, and to respond whenever the node becomes or stops being partitioned. Behind
-	// a proxy that picks a node for each call, nothing else reports this node's state. Nodes up to 0.9.0 ignore it.
+	// a proxy that picks a node for each call, nothing else reports this node's state.
 	ReportSync bool `protobuf:"varint,2,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
-	// Whether `holder` names this one registration, which keeps it when it reconnects, and no later one. The call then also
-	// ends, at any node, if that registration was deregistered in the last 10 minutes. Nodes up to 0.10.0 ignore it.
+	// Whether `holder` names this one registration, which keeps it when it reconnects, and no later one. The call then
+	// also ends, at any node, if that registration was deregistered in the last 10 minutes.
 	IsHolderUnique bool `protobuf:"varint,3,opt,name=is_holder_unique,json=isHolderUnique,proto3" json:"is_holder_unique,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -980,7 +980,7 @@ type DiscoveryServiceDeregisterResponse struct {
 	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	// Session token of the removal. Has no dots if there was nothing to remove.
 	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
-	// As in DeregisterScoped. Nodes up to 0.7.0 leave it empty.
+	// As in DeregisterScoped.
 	ListedAt      []string `protobuf:"bytes,3,rep,name=listed_at,json=listedAt,proto3" json:"listed_at,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1470,7 +1470,7 @@ type DiscoveryServiceWatchResponse struct {
 	// With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
 	// changed instances. Service, address and port identify an instance. The first response is never a delta.
 	IsDelta bool `protobuf:"varint,40,opt,name=is_delta,json=isDelta,proto3" json:"is_delta,omitempty"`
-	// In a delta: the instances that have left the list. Since 0.8.0, their `cause_code` says why.
+	// In a delta: the instances that have left the list. Their `cause_code` says why.
 	Removed []*Instance `protobuf:"bytes,41,rep,name=removed,proto3" json:"removed,omitempty"`
 	// With `allow_deltas`: the rank of each zone in the list, where 0 is the nearest. If there are ranks, the instances are
 	// unordered. Sort them by rank, and equally near ones in a random order of your own.
@@ -1583,7 +1583,7 @@ type DiscoveryServiceListRequest struct {
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// The response reflects at least the writes that this session has seen, as in Resolve.
 	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
-	// Also list the instances at sites that this node cannot reach, which all lookups hide. Ignored by 0.7.0 and older.
+	// Also list the instances at sites that this node cannot reach, which all lookups hide.
 	IncludeUnreachable bool `protobuf:"varint,5,opt,name=include_unreachable,json=includeUnreachable,proto3" json:"include_unreachable,omitempty"`
 	unknownFields      protoimpl.UnknownFields
 	sizeCache          protoimpl.SizeCache

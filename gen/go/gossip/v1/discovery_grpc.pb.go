@@ -54,8 +54,7 @@ type DiscoveryServiceClient interface {
 	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
 	// includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
 	Deregister(ctx context.Context, in *DiscoveryServiceDeregisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterResponse, error)
-	// Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
-	// and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
+	// Removes an instance at one node or at all nodes, as the caller states.
 	DeregisterScoped(ctx context.Context, in *DiscoveryServiceDeregisterScopedRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterScopedResponse, error)
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
@@ -193,8 +192,7 @@ type DiscoveryServiceServer interface {
 	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
 	// includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
 	Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error)
-	// Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
-	// and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
+	// Removes an instance at one node or at all nodes, as the caller states.
 	DeregisterScoped(context.Context, *DiscoveryServiceDeregisterScopedRequest) (*DiscoveryServiceDeregisterScopedResponse, error)
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on

@@ -458,8 +458,7 @@ type EventServiceSubscribeRequest struct {
 	// compares them with the events that it no longer has, to choose `reset_cause`. At most 10,000; drop the origins with
 	// the lowest generations first.
 	Before []*Dot `protobuf:"bytes,5,rep,name=before,proto3" json:"before,omitempty"`
-	// Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-	// the kinds that they know.
+	// Whether to send SYNC whenever the node's sync status changes. Default: false.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether to send `position`. Without it, a failover reports EVENTS_MAY_BE_LOST more often than necessary.
 	ReportPosition bool `protobuf:"varint,31,opt,name=report_position,json=reportPosition,proto3" json:"report_position,omitempty"`

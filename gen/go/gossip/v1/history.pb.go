@@ -168,7 +168,7 @@ type Version struct {
 	ReplacedBy *Dot `protobuf:"bytes,8,opt,name=replaced_by,json=replacedBy,proto3" json:"replaced_by,omitempty"`
 	// When a node saw the version end, by that node's clock. Absent while it is current.
 	EndTime *timestamppb.Timestamp `protobuf:"bytes,9,opt,name=end_time,json=endTime,proto3" json:"end_time,omitempty"`
-	// When the value's TTL ends, or would have ended. Absent if it has none, or if 0.8.0 has recorded the version.
+	// When the value's TTL ends, or would have ended. Absent if it has none, or if the stored version lacks it.
 	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
 	// Whether the value is bound to the node that accepted it.
 	NodeBound     bool `protobuf:"varint,11,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
@@ -362,16 +362,16 @@ type HistorySource struct {
 	Gaps []*HistoryGap `protobuf:"bytes,5,rep,name=gaps,proto3" json:"gaps,omitempty"`
 	// The node's time when it read the journal. Absent if there is a problem.
 	ReadTime *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=read_time,json=readTime,proto3" json:"read_time,omitempty"`
-	// Whether the journal is as old as the node's keys, and has removed no version, so that nothing precedes `start_time`.
-	// Always false from nodes up to 0.9.0.
+	// Whether the journal is as old as the node's keys, and has removed no version, so that nothing precedes
+	// `start_time`.
 	StartsWithData bool `protobuf:"varint,7,opt,name=starts_with_data,json=startsWithData,proto3" json:"starts_with_data,omitempty"`
 	// The parts of the requested prefix that the node keeps and the caller may read, up to the first 10. This is the
-	// prefix itself if nothing is left out. Empty in Get, and from nodes up to 0.9.0.
+	// prefix itself if nothing is left out. Empty in Get.
 	Prefixes []string `protobuf:"bytes,8,rep,name=prefixes,proto3" json:"prefixes,omitempty"`
-	// The node's `history_max_bytes`. 0 if there is a problem, and from nodes up to 0.9.0.
+	// The node's `history_max_bytes`. 0 if there is a problem.
 	MaxBytes uint64 `protobuf:"varint,9,opt,name=max_bytes,json=maxBytes,proto3" json:"max_bytes,omitempty"`
-	// Whether the node is unreachable but may be running, so that it may accept writes which the response lacks. False
-	// if its host refuses connections. Set only on the first page of ListChanges, and not by nodes up to 0.9.0.
+	// Whether the node is unreachable but may be running, so that it may accept writes which the response lacks. False if
+	// its host refuses connections. Set only on the first page of ListChanges.
 	MayBePartitioned bool `protobuf:"varint,10,opt,name=may_be_partitioned,json=mayBePartitioned,proto3" json:"may_be_partitioned,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache

@@ -32,12 +32,12 @@ const (
 // are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 //
 // FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-// be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+// be read is no error, but has a `problem` in `sources`.
 type HistoryServiceClient interface {
 	// Lists the versions of one key, newest first, including the current one. A key without any is no error.
 	Get(ctx context.Context, in *HistoryServiceGetRequest, opts ...grpc.CallOption) (*HistoryServiceGetResponse, error)
 	// Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
-	// written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+	// written or have ended since then, and the current versions of their keys.
 	ListChanges(ctx context.Context, in *HistoryServiceListChangesRequest, opts ...grpc.CallOption) (*HistoryServiceListChangesResponse, error)
 	// Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
 	// a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.
@@ -90,12 +90,12 @@ func (c *historyServiceClient) ListDisplaced(ctx context.Context, in *HistorySer
 // are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 //
 // FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-// be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+// be read is no error, but has a `problem` in `sources`.
 type HistoryServiceServer interface {
 	// Lists the versions of one key, newest first, including the current one. A key without any is no error.
 	Get(context.Context, *HistoryServiceGetRequest) (*HistoryServiceGetResponse, error)
 	// Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
-	// written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+	// written or have ended since then, and the current versions of their keys.
 	ListChanges(context.Context, *HistoryServiceListChangesRequest) (*HistoryServiceListChangesResponse, error)
 	// Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
 	// a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.

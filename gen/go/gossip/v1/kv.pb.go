@@ -727,8 +727,7 @@ type KeyValueServiceListResponse struct {
 	Entries []*Entry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
-	// True if the request has `separator`, `keys_only` or `reverse`. Check this after such a request, because nodes up to
-	// 0.10.0 ignore those options.
+	// True if the request has `separator`, `keys_only` or `reverse`.
 	OptionsApplied bool `protobuf:"varint,3,opt,name=options_applied,json=optionsApplied,proto3" json:"options_applied,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
@@ -1269,8 +1268,8 @@ type ApplyPut struct {
 	// Without `ttl`, the new value expires when the key's present value would. The call fails with INVALID_ARGUMENT if that
 	// value is node-bound, because another node may write the new one.
 	KeepExpiry bool `protobuf:"varint,4,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
-	// The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`,
-	// which deciding members up to 0.9.0 use instead. A value whose time has passed expires at once.
+	// The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`. A
+	// value whose time has passed expires at once.
 	ExpireTime    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1573,8 +1572,7 @@ type KeyValueServiceWatchRequest struct {
 	ResumeToken string `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`
 	// The snapshot reflects at least the writes that this session has seen, as in Get. Absent: no wait.
 	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
-	// Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-	// the kinds that they know.
+	// Whether to send SYNC whenever the node's sync status changes. Default: false.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false.
 	AllowBatches bool `protobuf:"varint,40,opt,name=allow_batches,json=allowBatches,proto3" json:"allow_batches,omitempty"`
@@ -1683,7 +1681,7 @@ type KeyValueServiceWatchResponse struct {
 	ObserveTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=observe_time,json=observeTime,proto3" json:"observe_time,omitempty"`
 	// Whether the next change in this watch belongs to the same atomic batch. To never see a part of a batch, collect
 	// changes until one has this unset, and apply them together. Keep the collected changes when resuming, and discard
-	// them on RESET. Nodes up to 0.7.0 never set this.
+	// them on RESET.
 	BatchContinues bool `protobuf:"varint,11,opt,name=batch_continues,json=batchContinues,proto3" json:"batch_continues,omitempty"`
 	// In CURRENT and SYNC: the node's sync state.
 	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`

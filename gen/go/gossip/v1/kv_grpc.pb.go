@@ -41,7 +41,7 @@ const (
 //
 // A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
 // have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-// other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+// other keys before or after the newer value.
 type KeyValueServiceClient interface {
 	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
 	// in the ErrorInfo metadata is the delete's session token, as base64url.
@@ -78,9 +78,8 @@ type KeyValueServiceClient interface {
 	// conditions. The later write then wins. For locks and leader election, use a store with consensus.
 	//
 	// After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
-	// conditions, or put an ID into the value, by which you can recognize your change.
-	// After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
-	// UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+	// conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
+	// MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
 	Apply(ctx context.Context, in *KeyValueServiceApplyRequest, opts ...grpc.CallOption) (*KeyValueServiceApplyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
 	// which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
@@ -207,7 +206,7 @@ type KeyValueService_WatchClient = grpc.ServerStreamingClient[KeyValueServiceWat
 //
 // A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
 // have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-// other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+// other keys before or after the newer value.
 type KeyValueServiceServer interface {
 	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
 	// in the ErrorInfo metadata is the delete's session token, as base64url.
@@ -244,9 +243,8 @@ type KeyValueServiceServer interface {
 	// conditions. The later write then wins. For locks and leader election, use a store with consensus.
 	//
 	// After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
-	// conditions, or put an ID into the value, by which you can recognize your change.
-	// After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
-	// UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+	// conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
+	// MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
 	Apply(context.Context, *KeyValueServiceApplyRequest) (*KeyValueServiceApplyResponse, error)
 	// Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
 	// which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes

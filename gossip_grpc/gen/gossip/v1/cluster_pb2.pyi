@@ -772,15 +772,13 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     resident_bytes: builtins.int
     """The resident set size of the node's process in bytes. 0 if it is unknown."""
     deciding_member: builtins.str
-    """The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins, and
-    from release 0.7.0 and older ones.
-    """
+    """The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins."""
     has_strict_conditions: builtins.bool
     """Whether a majority confirms the conditional writes of this node's site: all its members obey `strict_conditions`."""
     has_linearizable_conditions: builtins.bool
-    """Whether those writes are also linearizable, whole batches and failed conditions included: no member runs 0.9.0."""
+    """Whether those writes are also linearizable, whole batches and failed conditions included."""
     client_engine: builtins.str
-    """The gRPC implementation that serves the client port: `grpcio` or `nghttp2`. Empty from nodes up to 0.9.0."""
+    """The gRPC implementation that serves the client port: `grpcio` or `nghttp2`."""
     @property
     def uptime(self) -> google.protobuf.duration_pb2.Duration:
         """Time since the node started."""
@@ -847,9 +845,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
 
     @property
     def only_at_node(self) -> global___UnconfirmedWrites:
-        """The writes of this node that no other member is known to have. Absent if the node is meant to run alone, and from
-        release 0.7.0 and older ones.
-        """
+        """The writes of this node that no other member is known to have. Absent if the node is meant to run alone."""
 
     @property
     def only_at_site(self) -> global___UnconfirmedWrites:
@@ -858,7 +854,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     @property
     def site_voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The node IDs of the voters on this site's conditional writes, sorted. Empty without `strict_conditions`, while the
-        node knows none, and from nodes up to 0.10.0.
+        node knows none.
         """
 
     @property
@@ -874,7 +870,7 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     @property
     def tls(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """The TLS of the listeners `peer`, `client` and, if the node has one, `http`: `off`, `on`, `mutual` (callers need a
-        certificate) or `except-loopback`. Empty from nodes up to 0.9.0.
+        certificate) or `except-loopback`.
         """
 
     def __init__(
@@ -1190,9 +1186,7 @@ class ClusterServiceWatchMembersRequest(google.protobuf.message.Message):
     resume_token: builtins.str
     """As in KeyValueService.Watch. Empty for a new watch."""
     report_sync: builtins.bool
-    """Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-    the kinds that they know.
-    """
+    """Whether to send SYNC whenever the node's sync status changes. Default: false."""
     def __init__(
         self,
         *,
@@ -1401,7 +1395,7 @@ class ClusterServiceLeaveResponse(google.protobuf.message.Message):
     """How many peers have acknowledged that the node has left."""
     unconfirmed_writes: builtins.int
     """The writes that the node has left behind, because no other member has confirmed them in time. They return to the
-    cluster only if the node has a disk, and starts again. 0 from release 0.7.0 and older ones.
+    cluster only if the node has a disk, and starts again.
     """
     def __init__(
         self,
@@ -1508,9 +1502,7 @@ class ClusterServiceWaitForCopiesRequest(google.protobuf.message.Message):
     that has one, and otherwise in its memory.
     """
     all_writes: builtins.bool
-    """Whether to wait for all writes that the connected node has, besides those of `session`. Nodes up to 0.8.0 ignore
-    this field. Default: false.
-    """
+    """Whether to wait for all writes that the connected node has, besides those of `session`. Default: false."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The writes to wait for. Absent: all writes that the connected node has."""
@@ -1745,7 +1737,7 @@ class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
     disk_problem: builtins.str
     """Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works.
     Prefer any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays
-    true, except in version 0.7.0.
+    true.
     """
     @property
     def timeout(self) -> google.protobuf.duration_pb2.Duration:

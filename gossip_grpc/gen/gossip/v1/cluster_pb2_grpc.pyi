@@ -112,8 +112,7 @@ class ClusterServiceStub:
     ]
     """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
     a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
-    DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
-    0.7.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
     """
 
     WaitForCopies: grpc.UnaryUnaryMultiCallable[
@@ -124,8 +123,8 @@ class ClusterServiceStub:
     survives the loss of this node, but can still lose a conflict against a concurrent write.
 
     A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
-    lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+    names the members that have confirmed. If a write was lost with its node, the error is DATA_LOSS, reason
+    SESSION_LOST.
 
     Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
     library therefore follows these rules, even if it keeps no session for reads:
@@ -250,8 +249,7 @@ class ClusterServiceAsyncStub:
     ]
     """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
     a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
-    DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
-    0.7.0 return UNIMPLEMENTED.
+    DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
     """
 
     WaitForCopies: grpc.aio.UnaryUnaryMultiCallable[
@@ -262,8 +260,8 @@ class ClusterServiceAsyncStub:
     survives the loss of this node, but can still lose a conflict against a concurrent write.
 
     A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-    names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
-    lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+    names the members that have confirmed. If a write was lost with its node, the error is DATA_LOSS, reason
+    SESSION_LOST.
 
     Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
     library therefore follows these rules, even if it keeps no session for reads:
@@ -412,8 +410,7 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse]]:
         """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
         a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
-        DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes. Nodes up to
-        0.7.0 return UNIMPLEMENTED.
+        DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
         """
 
     @abc.abstractmethod
@@ -426,8 +423,8 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
         survives the loss of this node, but can still lose a conflict against a concurrent write.
 
         A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
-        names the members that have confirmed. Nodes up to 0.7.0 return UNIMPLEMENTED, and confirm no copy. If a write was
-        lost with its node, the error is DATA_LOSS, reason SESSION_LOST.
+        names the members that have confirmed. If a write was lost with its node, the error is DATA_LOSS, reason
+        SESSION_LOST.
 
         Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
         library therefore follows these rules, even if it keeps no session for reads:

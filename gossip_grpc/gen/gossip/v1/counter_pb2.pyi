@@ -880,9 +880,7 @@ class CounterServiceWatchRequest(google.protobuf.message.Message):
     resume_token: builtins.str
     """As in KeyValueService.Watch. Empty for a new watch."""
     report_sync: builtins.bool
-    """Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-    the kinds that they know.
-    """
+    """Whether to send SYNC whenever the node's sync status changes. Default: false."""
     allow_batches: builtins.bool
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
     batch_interval_milliseconds: builtins.int

@@ -60,7 +60,7 @@ class _InstanceCause:
 class _InstanceCauseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_InstanceCause.ValueType], builtins.type):
     DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
     INSTANCE_CAUSE_UNSPECIFIED: _InstanceCause.ValueType  # 0
-    """None of the causes below applies, or the node is older than 0.8.0."""
+    """None of the causes below applies."""
     INSTANCE_CAUSE_UNVERIFIED: _InstanceCause.ValueType  # 1
     """The instance is unhealthy only because nothing has confirmed it since it was registered or its node restarted. Older
     nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
@@ -71,10 +71,10 @@ class _InstanceCauseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     """Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
 
 class InstanceCause(_InstanceCause, metaclass=_InstanceCauseEnumTypeWrapper):
-    """Why an instance is not served, for programs to decide by. Since 0.8.0."""
+    """Why an instance is not served, for programs to decide by."""
 
 INSTANCE_CAUSE_UNSPECIFIED: InstanceCause.ValueType  # 0
-"""None of the causes below applies, or the node is older than 0.8.0."""
+"""None of the causes below applies."""
 INSTANCE_CAUSE_UNVERIFIED: InstanceCause.ValueType  # 1
 """The instance is unhealthy only because nothing has confirmed it since it was registered or its node restarted. Older
 nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
@@ -348,11 +348,11 @@ class DiscoveryServiceHoldRequest(google.protobuf.message.Message):
     IS_HOLDER_UNIQUE_FIELD_NUMBER: builtins.int
     report_sync: builtins.bool
     """Whether to set `sync` in the responses, and to respond whenever the node becomes or stops being partitioned. Behind
-    a proxy that picks a node for each call, nothing else reports this node's state. Nodes up to 0.9.0 ignore it.
+    a proxy that picks a node for each call, nothing else reports this node's state.
     """
     is_holder_unique: builtins.bool
-    """Whether `holder` names this one registration, which keeps it when it reconnects, and no later one. The call then also
-    ends, at any node, if that registration was deregistered in the last 10 minutes. Nodes up to 0.10.0 ignore it.
+    """Whether `holder` names this one registration, which keeps it when it reconnects, and no later one. The call then
+    also ends, at any node, if that registration was deregistered in the last 10 minutes.
     """
     @property
     def registration(self) -> global___Registration:
@@ -519,7 +519,7 @@ class DiscoveryServiceDeregisterResponse(google.protobuf.message.Message):
 
     @property
     def listed_at(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """As in DeregisterScoped. Nodes up to 0.7.0 leave it empty."""
+        """As in DeregisterScoped."""
 
     def __init__(
         self,
@@ -788,7 +788,7 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
 
     @property
     def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
-        """In a delta: the instances that have left the list. Since 0.8.0, their `cause_code` says why."""
+        """In a delta: the instances that have left the list. Their `cause_code` says why."""
 
     @property
     def zone_ranks(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
@@ -832,7 +832,7 @@ class DiscoveryServiceListRequest(google.protobuf.message.Message):
     page_token: builtins.str
     """The previous page's `next_page_token`, for the same service. Empty for the first page."""
     include_unreachable: builtins.bool
-    """Also list the instances at sites that this node cannot reach, which all lookups hide. Ignored by 0.7.0 and older."""
+    """Also list the instances at sites that this node cannot reach, which all lookups hide."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Resolve."""

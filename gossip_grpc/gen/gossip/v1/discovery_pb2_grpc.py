@@ -117,8 +117,7 @@ class DiscoveryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def DeregisterScoped(self, request, context):
-        """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
-        and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
+        """Removes an instance at one node or at all nodes, as the caller states.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -60,9 +60,7 @@ class DiscoveryServiceStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse,
     ]
-    """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
-    and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
-    """
+    """Removes an instance at one node or at all nodes, as the caller states."""
 
     Resolve: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
@@ -132,9 +130,7 @@ class DiscoveryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse,
     ]
-    """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
-    and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
-    """
+    """Removes an instance at one node or at all nodes, as the caller states."""
 
     Resolve: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
@@ -212,9 +208,7 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse]]:
-        """Removes an instance at one node or at all nodes, as the caller states. Nodes up to 0.7.0 respond with UNIMPLEMENTED
-        and remove nothing. It is a method of its own because they would ignore a new field of Deregister.
-        """
+        """Removes an instance at one node or at all nodes, as the caller states."""
 
     @abc.abstractmethod
     def Resolve(

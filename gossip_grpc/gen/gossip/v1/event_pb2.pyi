@@ -270,9 +270,7 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
     duplicates, which their dots identify. Empty for a new subscription.
     """
     report_sync: builtins.bool
-    """Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-    the kinds that they know.
-    """
+    """Whether to send SYNC whenever the node's sync status changes. Default: false."""
     report_position: builtins.bool
     """Whether to send `position`. Without it, a failover reports EVENTS_MAY_BE_LOST more often than necessary."""
     allow_batches: builtins.bool

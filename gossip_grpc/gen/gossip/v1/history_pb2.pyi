@@ -128,7 +128,7 @@ class Version(google.protobuf.message.Message):
 
     @property
     def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
-        """When the value's TTL ends, or would have ended. Absent if it has none, or if 0.8.0 has recorded the version."""
+        """When the value's TTL ends, or would have ended. Absent if it has none, or if the stored version lacks it."""
 
     def __init__(
         self,
@@ -204,14 +204,14 @@ class HistorySource(google.protobuf.message.Message):
     is_off: builtins.bool
     """Whether the problem is that the node keeps no history of these keys."""
     starts_with_data: builtins.bool
-    """Whether the journal is as old as the node's keys, and has removed no version, so that nothing precedes `start_time`.
-    Always false from nodes up to 0.9.0.
+    """Whether the journal is as old as the node's keys, and has removed no version, so that nothing precedes
+    `start_time`.
     """
     max_bytes: builtins.int
-    """The node's `history_max_bytes`. 0 if there is a problem, and from nodes up to 0.9.0."""
+    """The node's `history_max_bytes`. 0 if there is a problem."""
     may_be_partitioned: builtins.bool
-    """Whether the node is unreachable but may be running, so that it may accept writes which the response lacks. False
-    if its host refuses connections. Set only on the first page of ListChanges, and not by nodes up to 0.9.0.
+    """Whether the node is unreachable but may be running, so that it may accept writes which the response lacks. False if
+    its host refuses connections. Set only on the first page of ListChanges.
     """
     @property
     def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
@@ -228,7 +228,7 @@ class HistorySource(google.protobuf.message.Message):
     @property
     def prefixes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The parts of the requested prefix that the node keeps and the caller may read, up to the first 10. This is the
-        prefix itself if nothing is left out. Empty in Get, and from nodes up to 0.9.0.
+        prefix itself if nothing is left out. Empty in Get.
         """
 
     def __init__(

@@ -30,7 +30,7 @@ class HistoryServiceStub(object):
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
     FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-    be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    be read is no error, but has a `problem` in `sources`.
     """
 
     def __init__(self, channel):
@@ -61,7 +61,7 @@ class HistoryServiceServicer(object):
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
     FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-    be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    be read is no error, but has a `problem` in `sources`.
     """
 
     def Get(self, request, context):
@@ -73,7 +73,7 @@ class HistoryServiceServicer(object):
 
     def ListChanges(self, request, context):
         """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
-        written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+        written or have ended since then, and the current versions of their keys.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -118,7 +118,7 @@ class HistoryService(object):
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
     FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-    be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    be read is no error, but has a `problem` in `sources`.
     """
 
     @staticmethod

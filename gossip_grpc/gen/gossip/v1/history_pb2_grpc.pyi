@@ -22,7 +22,7 @@ class HistoryServiceStub:
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
     FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-    be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    be read is no error, but has a `problem` in `sources`.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -37,7 +37,7 @@ class HistoryServiceStub:
         gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse,
     ]
     """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
-    written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+    written or have ended since then, and the current versions of their keys.
     """
 
     ListDisplaced: grpc.UnaryUnaryMultiCallable[
@@ -53,7 +53,7 @@ class HistoryServiceAsyncStub:
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
     FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-    be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    be read is no error, but has a `problem` in `sources`.
     """
 
     Get: grpc.aio.UnaryUnaryMultiCallable[
@@ -67,7 +67,7 @@ class HistoryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse,
     ]
     """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
-    written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+    written or have ended since then, and the current versions of their keys.
     """
 
     ListDisplaced: grpc.aio.UnaryUnaryMultiCallable[
@@ -83,7 +83,7 @@ class HistoryServiceServicer(metaclass=abc.ABCMeta):
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
     FAILED_PRECONDITION (reason NO_HISTORY) if none of the selected nodes keeps a history of the keys. A node that cannot
-    be read is no error, but has a `problem` in `sources`. Nodes up to 0.7.0 return UNIMPLEMENTED.
+    be read is no error, but has a `problem` in `sources`.
     """
 
     @abc.abstractmethod
@@ -101,7 +101,7 @@ class HistoryServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse]]:
         """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
-        written or have ended since then, and the current versions of their keys. Nodes up to 0.8.0 return UNIMPLEMENTED.
+        written or have ended since then, and the current versions of their keys.
         """
 
     @abc.abstractmethod

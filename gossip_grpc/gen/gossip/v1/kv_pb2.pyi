@@ -400,9 +400,7 @@ class KeyValueServiceListResponse(google.protobuf.message.Message):
     next_page_token: builtins.str
     """The token for the next page. Empty on the last page."""
     options_applied: builtins.bool
-    """True if the request has `separator`, `keys_only` or `reverse`. Check this after such a request, because nodes up to
-    0.10.0 ignore those options.
-    """
+    """True if the request has `separator`, `keys_only` or `reverse`."""
     @property
     def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Entry]:
         """The entries in order of their keys (by Unicode code point), or in descending order with `reverse`."""
@@ -652,8 +650,8 @@ class ApplyPut(google.protobuf.message.Message):
 
     @property
     def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
-        """The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`,
-        which deciding members up to 0.9.0 use instead. A value whose time has passed expires at once.
+        """The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`. A
+        value whose time has passed expires at once.
         """
 
     def __init__(
@@ -822,9 +820,7 @@ class KeyValueServiceWatchRequest(google.protobuf.message.Message):
     them, or the token is from another node, it sends RESET and a snapshot. Empty for a new watch.
     """
     report_sync: builtins.bool
-    """Whether to send SYNC whenever the node's sync status changes. Default: false, so that older clients receive only
-    the kinds that they know.
-    """
+    """Whether to send SYNC whenever the node's sync status changes. Default: false."""
     allow_batches: builtins.bool
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
     batch_interval_milliseconds: builtins.int
@@ -884,7 +880,7 @@ class KeyValueServiceWatchResponse(google.protobuf.message.Message):
     batch_continues: builtins.bool
     """Whether the next change in this watch belongs to the same atomic batch. To never see a part of a batch, collect
     changes until one has this unset, and apply them together. Keep the collected changes when resuming, and discard
-    them on RESET. Nodes up to 0.7.0 never set this.
+    them on RESET.
     """
     @property
     def entry(self) -> global___Entry:

@@ -34,7 +34,7 @@ class KeyValueServiceStub(object):
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+    other keys before or after the newer value.
     """
 
     def __init__(self, channel):
@@ -94,7 +94,7 @@ class KeyValueServiceServicer(object):
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+    other keys before or after the newer value.
     """
 
     def Get(self, request, context):
@@ -163,9 +163,8 @@ class KeyValueServiceServicer(object):
         conditions. The later write then wins. For locks and leader election, use a store with consensus.
 
         After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
-        conditions, or put an ID into the value, by which you can recognize your change.
-        After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
-        UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+        conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
+        MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -247,7 +246,7 @@ class KeyValueService(object):
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+    other keys before or after the newer value.
     """
 
     @staticmethod

@@ -26,7 +26,7 @@ class KeyValueServiceStub:
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+    other keys before or after the newer value.
     """
 
     def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
@@ -99,9 +99,8 @@ class KeyValueServiceStub:
     conditions. The later write then wins. For locks and leader election, use a store with consensus.
 
     After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
-    conditions, or put an ID into the value, by which you can recognize your change.
-    After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
-    UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+    conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
+    MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
     """
 
     Watch: grpc.UnaryStreamMultiCallable[
@@ -129,7 +128,7 @@ class KeyValueServiceAsyncStub:
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+    other keys before or after the newer value.
     """
 
     Get: grpc.aio.UnaryUnaryMultiCallable[
@@ -201,9 +200,8 @@ class KeyValueServiceAsyncStub:
     conditions. The later write then wins. For locks and leader election, use a store with consensus.
 
     After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
-    conditions, or put an ID into the value, by which you can recognize your change.
-    After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
-    UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+    conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
+    MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
     """
 
     Watch: grpc.aio.UnaryStreamMultiCallable[
@@ -231,7 +229,7 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value. Nodes up to 0.7.0 replicate each key by itself.
+    other keys before or after the newer value.
     """
 
     @abc.abstractmethod
@@ -317,9 +315,8 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         conditions. The later write then wins. For locks and leader election, use a store with consensus.
 
         After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
-        conditions, or put an ID into the value, by which you can recognize your change.
-        After UNAVAILABLE with the reason MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed. Nodes up to 0.7.0 return
-        UNIMPLEMENTED, and the reason is UPGRADE_INCOMPLETE while such a node is the deciding member.
+        conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
+        MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
         """
 
     @abc.abstractmethod

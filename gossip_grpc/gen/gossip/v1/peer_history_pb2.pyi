@@ -84,7 +84,7 @@ class PeerHistoryServiceReadResponse(google.protobuf.message.Message):
     has_more: builtins.bool
     """Whether more versions follow."""
     lists_changes: builtins.bool
-    """Repeats the request's field. 0.8.0 ignores that field, and takes the prefix for a key."""
+    """Repeats the request's field."""
     @property
     def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.history_pb2.Version]:
         """The versions in key order, and newest first for each key."""

@@ -49,7 +49,7 @@ class PeerHistoryServiceServicer(object):
     """
 
     def Read(self, request, context):
-        """Reads one page of the receiver's journal. Nodes up to 0.7.0 return UNIMPLEMENTED.
+        """Reads one page of the receiver's journal.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

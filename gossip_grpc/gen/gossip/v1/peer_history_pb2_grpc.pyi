@@ -27,7 +27,7 @@ class PeerHistoryServiceStub:
         gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadRequest,
         gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse,
     ]
-    """Reads one page of the receiver's journal. Nodes up to 0.7.0 return UNIMPLEMENTED."""
+    """Reads one page of the receiver's journal."""
 
 class PeerHistoryServiceAsyncStub:
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
@@ -38,7 +38,7 @@ class PeerHistoryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadRequest,
         gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse,
     ]
-    """Reads one page of the receiver's journal. Nodes up to 0.7.0 return UNIMPLEMENTED."""
+    """Reads one page of the receiver's journal."""
 
 class PeerHistoryServiceServicer(metaclass=abc.ABCMeta):
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
@@ -51,6 +51,6 @@ class PeerHistoryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse]]:
-        """Reads one page of the receiver's journal. Nodes up to 0.7.0 return UNIMPLEMENTED."""
+        """Reads one page of the receiver's journal."""
 
 def add_PeerHistoryServiceServicer_to_server(servicer: PeerHistoryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
