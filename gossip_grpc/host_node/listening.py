@@ -6,8 +6,8 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 
-from gossip_grpc import Config
 from gossip_grpc.common.srv_names import is_srv_name
+from gossip_grpc.config import Config
 from gossip_grpc.limiter.host.settings import is_loopback, is_single_host, split_address
 from gossip_grpc.platforms.sockets import allow_rebinding
 from gossip_grpc.runtime.srv_lookup import look_up_srv

@@ -15,7 +15,7 @@ from contextlib import ExitStack, suppress
 from functools import partial
 from pathlib import Path
 
-from gossip_grpc import Config
+from gossip_grpc.config import Config
 from gossip_grpc.embedding.node import Node, run_loop
 from gossip_grpc.embedding.worker_slots import WorkerSlot
 from gossip_grpc.errors import ConfigError, GossipError, NotNowError, ProtocolError, UnavailableError

@@ -32,7 +32,7 @@ PATIENT = (
     sys.executable,
     "-c",
     (
-        "import sys; from gossip_grpc import cli, tracing; "
+        "import sys; from gossip_grpc import cli; import gossip_grpc.embedding.spans as tracing; "
         f"tracing.SPAN_FLUSH_TIMEOUT = {DEADLINE}; del sys.argv[:3]; cli.main()"
     ),
 )
