@@ -30,7 +30,7 @@ from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import parse
-from gossip_grpc.security.cluster_key import new_key
+from gossip_grpc.process.security.cluster_key import new_key
 from tests.sites.offices import Offices, open_offices
 from tests.support.networks import Network
 

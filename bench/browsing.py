@@ -14,8 +14,8 @@ import grpc
 from bench.results import Benchmark, Measurement, at_most
 from bench.timing import timed
 from gossip_grpc import Config, Node
-from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
+from gossip_grpc.node.embedding.node import run_loop
 
 SMALL, LARGE, FOLDERS = 20_000, 1_000_000, 10
 CALLS = 100

@@ -19,7 +19,7 @@ from typing import Self
 from bench import processes
 from bench.children import ExitWatch
 from gossip_grpc.client import AsyncClient, GossipError, Status
-from gossip_grpc.security import ClusterKeyFile
+from gossip_grpc.process.security import ClusterKeyFile
 
 START_TIMEOUT = 60.0
 """Seconds that a node may take to listen. Twenty nodes start slowly on one core."""

@@ -15,7 +15,7 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 PAYLOAD = bytes(150)
 RELAY_INTERVAL = 0.005

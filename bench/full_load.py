@@ -14,7 +14,7 @@ from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_most, repeated
 from gossip_grpc import AsyncClient
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 SECONDS, CALLERS, LISTED_KEYS = 12.0, 256, 1_000
 FLOODS = {"puts": "put", "increments": "add", "gets": "get", "listings": "list"}

@@ -24,7 +24,7 @@ from bench.peers import etcd_client, programs
 from bench.peers.etcd_client import EtcdClient
 from bench.results import Benchmark, Measurement, at_most, divide_by_median
 from gossip_grpc.client import Item
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 KEYS = 400_000
 MAX_RATIO_TO_ETCD = 2.0

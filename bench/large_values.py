@@ -17,8 +17,8 @@ import ngh2
 from bench.cluster import Cluster
 from bench.peers.servers import ENGINES
 from bench.results import Benchmark, Measurement, repeated
-from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2
+from gossip_grpc.node.embedding.node import run_loop
 
 KEY, VALUE_BYTES = "model/weights", 1_000_000
 CONNECTIONS = 1_000

@@ -21,8 +21,8 @@ from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
 from bench.results import Benchmark, Measurement, at_least, divide_by_median
 from gossip_grpc.client import AsyncClient
-from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
+from gossip_grpc.node.embedding.node import run_loop
 
 KEYS, PREFIX = 2_000, "key/"
 SECONDS = 4.0

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from bench import data
 from bench.cluster import Cluster
-from gossip_grpc.config import Config
-from gossip_grpc.embedding.node import Node
-from gossip_grpc.runtime import logs
+from gossip_grpc.node.embedding.node import Node
+from gossip_grpc.process.config import Config
+from gossip_grpc.process.runtime import logs
 
 _FREE = "127.0.0.1:0"
 

@@ -19,7 +19,7 @@ from bench import processes
 from bench.children import find_free_port, run_process, run_worker
 from bench.cluster import Cluster
 from bench.results import Benchmark, Measurement, at_most, repeated
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 WORKER_COUNT = 8
 START_SECONDS, IDLE_SECONDS = 6, 6

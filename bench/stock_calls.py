@@ -23,8 +23,8 @@ from bench.children import find_free_port, run_process, run_worker
 from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_least, divide_by_median
-from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2
+from gossip_grpc.node.embedding.node import run_loop
 
 NGHTTP2, PRODUCTION, ETCD, FLOOR = "nghttp2", "production", "etcd", "floor"
 SETTINGS: dict[str, dict[str, object]] = {

@@ -8,7 +8,7 @@ from collections import defaultdict
 
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_least, divide_by_median
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 MIN_RATIOS_TO_ETCD = {"gossip-grpc": 1.2, "nghttp2": 1.1}
 """The targets for the Go client's write rate on each engine, relative to etcd's in the same run."""

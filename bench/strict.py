@@ -22,8 +22,8 @@ from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
 from bench.results import Benchmark, Measurement, at_least, at_most, divide_by_median, repeated
-from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
+from gossip_grpc.node.embedding.node import run_loop
 
 STRICT, ETCD = "strict_conditions", "etcd"
 KEY, WRITERS, SECONDS = "record", 32, 10.0

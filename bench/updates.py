@@ -25,8 +25,8 @@ from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
 from bench.results import Benchmark, Measurement, at_most, divide_by_median
 from gossip_grpc.core.conditions.reservation import KEEP_SECONDS
-from gossip_grpc.embedding.node import run_loop
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc
+from gossip_grpc.node.embedding.node import run_loop
 
 DEFAULT, STRICT, ETCD = "default", "strict_conditions", "etcd"
 KEY = "record"

@@ -14,7 +14,7 @@ from collections.abc import Awaitable, Callable
 from bench.cluster import Cluster
 from bench.results import Benchmark, Measurement
 from gossip_grpc import AsyncClient
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 NODES = 4
 KEYS = 1_000

@@ -15,8 +15,8 @@ from typing import NoReturn
 import pytest
 import structlog
 
-from gossip_grpc.embedding.node import Node
-from gossip_grpc.platforms.signals import CONTROL_SIGNALS
+from gossip_grpc.common.platforms.signals import CONTROL_SIGNALS
+from gossip_grpc.node.embedding.node import Node
 from tests.support import engines, examples, manual, networks, nodes, slow_gossip, stages, traffic
 from tests.support.processes import AS_FIRST, NodeProcess
 from tests.support.seeds import parse_seeds

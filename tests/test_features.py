@@ -13,12 +13,12 @@ import pytest
 import pytest_asyncio
 
 from gossip_grpc import Node
-from tests.discovery.test_dns import ask as ask_dns
-from tests.discovery.test_dns import data, query
+from tests.node.discovery.test_dns import ask as ask_dns
+from tests.node.discovery.test_dns import data, query
+from tests.node.web.test_http import ask as ask_http
 from tests.support import nodes, processes
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE, NodeProcess
-from tests.web.test_http import ask as ask_http
 
 pytestmark = pytest.mark.asyncio(loop_scope="module")
 

@@ -1,4 +1,4 @@
-"""Imports between modules match the table in gossip_grpc/README.md, and the core does no IO."""
+"""Imports point down the tables of the source map, and the core does no IO."""
 
 from __future__ import annotations
 
@@ -12,7 +12,6 @@ import gossip_grpc
 
 PACKAGE = Path(gossip_grpc.__file__).parent
 CORE = PACKAGE / "core"
-TABLE = PACKAGE / "README.md"
 
 SHARED = [PACKAGE / f"common/{name}.py" for name in ("backoff", "rate_limit", "request_ids", "session_tokens")]
 """Pure as the core is: clients use it too."""
@@ -85,7 +84,7 @@ def test_core_module_imports_nothing_but_pure_modules_and_uses_no_global_randomn
         ("import threading", "imports threading"),
         ("import structlog", "imports structlog"),
         ("from gossip_grpc import wire", "imports gossip_grpc"),
-        ("from gossip_grpc.wire import PROTOCOL", "imports gossip_grpc.wire"),
+        ("from gossip_grpc.node.wire import PROTOCOL", "imports gossip_grpc.node.wire"),
         ("from gossip_grpc.corelike import x", "imports gossip_grpc.corelike"),
         ("from . import store", "imports ."),
         ("import random\nrandom.shuffle([])", "uses random.shuffle"),
@@ -112,11 +111,11 @@ def named(cell: str) -> list[str]:
     return re.findall(r"`([^`]+)`", cell)
 
 
-def rows(text: str) -> Imports:
-    """The table: each place, in order, with those that it imports."""
-    section = text.split("## Where things are")[1].split("\n## ", maxsplit=1)[0]
-    cells = [line.strip("| ").split(" | ") for line in section.splitlines() if line.startswith("| `")]
-    return {named(place)[0]: set(named(" ".join(rest[1:]))) for place, *rest in cells}
+def read_layers(package: str) -> list[list[str]]:
+    """The rows of the first table in the package's README, from the top, with the modules that each names."""
+    text = (PACKAGE.parent / package.replace(".", "/") / "README.md").read_text(encoding="utf-8")
+    table = re.search(r"(?m)^(\|.*\n)+", text).group().splitlines()[2:]
+    return [[name.removesuffix(".py").rstrip("/") for name in named(row.split("|")[1])] for row in table]
 
 
 def sources() -> dict[str, str]:
@@ -146,20 +145,23 @@ def imports(modules: dict[str, str]) -> Imports:
     return found
 
 
-def place(module: str) -> str:
-    """The row that a module belongs to."""
-    _, *parts = module.split(".")
-    if not parts:
-        return "__init__.py"
-    return f"{parts[0]}/" if (PACKAGE / parts[0]).is_dir() else f"{parts[0]}.py"
+def part(package: str, module: str) -> str | None:
+    """The file or folder of the package that has the module, if any."""
+    if module == package:
+        return "__init__"
+    return module.removeprefix(f"{package}.").split(".")[0] if module.startswith(f"{package}.") else None
 
 
-def by_place(found: Imports) -> Imports:
-    """The same between places."""
-    places: Imports = {"gen/": set()}
-    for module, others in found.items():
-        places.setdefault(place(module), set()).update(place(other) for other in others)
-    return {name: others - {name} for name, others in places.items()}
+def upward_imports(package: str, layers: list[list[str]], found: Imports) -> list[str]:
+    """The imports within the package that do not point to a lower row. An unlisted `__init__` is above all rows."""
+    depths = {"__init__": -1} | {name: depth for depth, row in enumerate(layers) for name in row}
+    return [
+        f"{module} imports {other}"
+        for module, others in found.items()
+        for other in others
+        if (upper := part(package, module)) and (lower := part(package, other))
+        if upper != lower and depths[upper] >= depths[lower]
+    ]
 
 
 def circle(found: Imports) -> list[str]:
@@ -176,20 +178,38 @@ def found() -> Imports:
     return imports(sources())
 
 
-@pytest.mark.parametrize("name", rows(TABLE.read_text(encoding="utf-8")))
-def test_a_place_imports_what_its_row_says(found: Imports, name: str) -> None:
-    assert by_place(found)[name] == rows(TABLE.read_text(encoding="utf-8"))[name]
+MAPPED = ["gossip_grpc", "gossip_grpc.node", "gossip_grpc.client", "gossip_grpc.core"]
 
 
-def test_every_place_has_a_row(found: Imports) -> None:
-    assert set(by_place(found)) == set(rows(TABLE.read_text(encoding="utf-8")))
+@pytest.mark.parametrize("package", MAPPED)
+def test_the_map_has_a_row_for_each_part(found: Imports, package: str) -> None:
+    parts = {part(package, module) for module in [*found, "gossip_grpc.gen"]} - {None, "__init__"}
+    assert parts == {name for row in read_layers(package) for name in row} - {"__init__"}
 
 
-def test_every_place_imports_only_what_is_below_it() -> None:
-    above: list[str] = []
-    for name, others in rows(TABLE.read_text(encoding="utf-8")).items():
-        above.append(name)
-        assert not others & set(above), f"{name} imports what is above it"
+@pytest.mark.parametrize("package", MAPPED)
+def test_each_row_imports_only_those_below_it(found: Imports, package: str) -> None:
+    assert upward_imports(package, read_layers(package), found) == []
+
+
+def test_imports_that_point_upwards_or_sideways_are_found() -> None:
+    found = {"p.a": {"p.b.x"}, "p.b.x": {"p.b.y", "p.c", "q"}, "p.c": {"p.a"}}
+    assert upward_imports("p", [["a"], ["b", "c"]], found) == ["p.b.x imports p.c", "p.c imports p.a"]
+
+
+@pytest.mark.parametrize(
+    ("upper", "lower"),
+    [
+        ("client", "core"),  # a client starts without the engine's code
+        ("integrations", "node"),
+        ("process.config", "process.runtime"),
+        ("process.security", "process.runtime"),
+    ],
+)
+def test_a_part_does_without_another(found: Imports, upper: str, lower: str) -> None:
+    used = {other for module, others in found.items() if part(f"gossip_grpc.{upper}", module) for other in others}
+    assert used
+    assert not [other for other in used if part(f"gossip_grpc.{lower}", other)]
 
 
 def test_there_are_no_import_cycles(found: Imports) -> None:

@@ -13,7 +13,7 @@ import grpc.aio
 
 import gossip_grpc
 from gossip_grpc.client.streaming.balancing.subchannels import _find_core_channel
-from gossip_grpc.security.tls import find_unpatched_factories
+from gossip_grpc.process.security.tls import find_unpatched_factories
 from tests.support.processes import DEADLINE
 
 PRIVATE_MODULE = re.compile(
@@ -36,7 +36,7 @@ def test_the_package_names_no_other_private_module() -> None:
 def test_the_private_names_still_exist() -> None:
     assert find_unpatched_factories("grpc.aio._server", "server") is not grpc.aio
     assert find_unpatched_factories("grpc.aio._channel", "insecure_channel", "secure_channel") is not grpc.aio
-    assert import_module("grpc._cython.cygrpc").ExecuteBatchError  # runtime/logs.py filters it by name
+    assert import_module("grpc._cython.cygrpc").ExecuteBatchError  # process/runtime/logs.py filters it by name
     assert hasattr(import_module("grpc._observability"), "_plugin_lock")  # replaced under eventlet
     assert hasattr(threading, "_register_atexit")
     with grpc.insecure_channel("unix:/") as channel:

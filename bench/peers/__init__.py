@@ -12,7 +12,7 @@ import sys
 from bench import processes
 from bench.peers import nodes, programs
 from bench.results import Benchmark, Measurement, at_most
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 SIZES = [int(size) for size in os.environ.get("GOSSIP_BENCH_PEERS", "20,40").split(",")]
 """The cluster sizes to measure."""

@@ -7,7 +7,7 @@ import sys
 
 from gossip_grpc import Config, Node
 from gossip_grpc.client import KeyValueEventKind, MemberStatus
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 
 async def _print_members(node: Node) -> None:

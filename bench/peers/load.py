@@ -19,7 +19,7 @@ from bench import processes
 from bench.peers import nodes, programs
 from bench.peers.daemons import DaemonMember, daemon_command
 from bench.results import Benchmark, Measurement, at_most
-from gossip_grpc.embedding.node import run_loop
+from gossip_grpc.node.embedding.node import run_loop
 
 SIZE = int(os.environ.get("GOSSIP_BENCH_LOAD", "100"))
 SYSTEMS = os.environ.get("GOSSIP_BENCH_SYSTEMS", "gossip-grpc,memberlist,serf,chitchat").split(",")

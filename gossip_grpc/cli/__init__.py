@@ -9,9 +9,9 @@ import signal
 import sys
 from typing import cast
 
-from gossip_grpc.daemon.signals import capture_signals
-from gossip_grpc.platforms.signals import HANGUP_SIGNALS, has_terminal, reset_child_signal, run_as_init
-from gossip_grpc.platforms.terminal import prepare_output
+from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, has_terminal, reset_child_signal, run_as_init
+from gossip_grpc.common.platforms.terminal import prepare_output
+from gossip_grpc.node.daemon.signals import capture_signals
 
 _STRUCTLOG_COMMANDS = frozenset({"node", "config", "demo", "simulate"})
 """The commands that load node code. Client commands never import structlog."""
@@ -68,7 +68,7 @@ def _ignore_early_hangup() -> None:
 
 def _run_plain_node(args: list[str]) -> None:
     """Run a node without importing click, and exit. Return if the arguments need click."""
-    from gossip_grpc.daemon.start import read_flags, start  # noqa: PLC0415
+    from gossip_grpc.node.daemon.start import read_flags, start  # noqa: PLC0415
 
     flags, is_complete = read_flags(args)
     if is_complete:

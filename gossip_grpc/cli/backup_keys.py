@@ -20,8 +20,8 @@ from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.storage import copies
-from gossip_grpc.storage.backup_files import check_backup, check_log, describe_held_writes
+from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage.backup_files import check_backup, check_log, describe_held_writes
 
 
 class BackupReader:

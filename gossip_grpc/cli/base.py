@@ -24,6 +24,7 @@ from click.core import ParameterSource
 
 from gossip_grpc.common import parsing
 from gossip_grpc.common.instance_lists import zone_from_environment
+from gossip_grpc.common.platforms.terminal import is_broken_pipe
 from gossip_grpc.errors import (
     ConditionFailedError,
     ConfigError,
@@ -35,13 +36,12 @@ from gossip_grpc.errors import (
     SessionLostError,
     UnavailableError,
 )
-from gossip_grpc.platforms.terminal import is_broken_pipe
 
 if TYPE_CHECKING:
     from gossip_grpc.cli.command_runner import CommandRunner
     from gossip_grpc.client import AsyncClient, Client, Session
     from gossip_grpc.client.calls import ClientCall
-    from gossip_grpc.security import Source
+    from gossip_grpc.process.security import Source
 
 PROGRAM = "gossip-grpc"
 
@@ -187,7 +187,7 @@ class SharedOptions:
     @property
     def security(self) -> Source | None:
         """The client's cluster key or certificates; None without TLS."""
-        from gossip_grpc.security import CertificateFiles, ClusterKeyFile  # noqa: PLC0415 - see the module docstring
+        from gossip_grpc.process.security import CertificateFiles, ClusterKeyFile  # noqa: PLC0415 - see the module docstring
 
         if self.tls_ca or self.tls_cert:
             return CertificateFiles(self.tls_ca or "", self.tls_cert or "", self.tls_key or "", self.tls_name or "")
@@ -227,7 +227,7 @@ class SharedOptions:
 
     def _client_arguments(self) -> dict[str, Any]:
         """Translate the options into keyword arguments of a client."""
-        from gossip_grpc.runtime.fork_safety import use_system_resolver  # noqa: PLC0415 - see the module docstring
+        from gossip_grpc.process.runtime.fork_safety import use_system_resolver  # noqa: PLC0415 - see the module docstring
 
         use_system_resolver()
         arguments: dict[str, Any] = {"zone": zone} if (zone := zone_from_environment()) else {}

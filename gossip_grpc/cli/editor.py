@@ -13,8 +13,8 @@ from pathlib import Path
 import click
 
 from gossip_grpc.cli.termination import on_termination
+from gossip_grpc.common.platforms.children import DEFAULT_EDITOR, quote_argument, run_interactive
 from gossip_grpc.errors import GossipError
-from gossip_grpc.platforms.children import DEFAULT_EDITOR, quote_argument, run_interactive
 
 
 @contextmanager

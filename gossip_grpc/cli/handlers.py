@@ -26,11 +26,11 @@ from gossip_grpc.cli.base import (
     warn,
 )
 from gossip_grpc.cli.long_running import handle_signal, system_service
-from gossip_grpc.config.rules import Tags
+from gossip_grpc.common.platforms.file_limit import inherited_file_limit
+from gossip_grpc.common.platforms.signals import TERMINATE_SIGNALS
 from gossip_grpc.errors import DeadlineError, GossipError, UnavailableError
-from gossip_grpc.platforms.file_limit import inherited_file_limit
-from gossip_grpc.platforms.signals import TERMINATE_SIGNALS
-from gossip_grpc.runtime.commands import CommandError, CommandRun, command_environment, stop_commands
+from gossip_grpc.process.config.rules import Tags
+from gossip_grpc.process.runtime.commands import CommandError, CommandRun, command_environment, stop_commands
 
 if TYPE_CHECKING:
     from gossip_grpc.client import MemberEvent, SubscriptionEvent

@@ -14,7 +14,7 @@ from pathlib import Path
 import click
 
 from gossip_grpc.cli.base import DURATION, CommandGroup
-from gossip_grpc.platforms.permissions import restrict_to_owner
+from gossip_grpc.common.platforms.permissions import restrict_to_owner
 
 _key_file = partial(click.option, "--cluster-key-file", metavar="FILE", envvar="GOSSIP_CLUSTER_KEY_FILE", required=True)
 
@@ -38,7 +38,7 @@ def new() -> None:
       gossip-grpc key new > cluster.key
       gossip-grpc node --cluster-key-file cluster.key
     """
-    from gossip_grpc.security.cluster_key import new_key  # noqa: PLC0415 - cryptography is slow to import
+    from gossip_grpc.process.security.cluster_key import new_key  # noqa: PLC0415 - cryptography is slow to import
 
     print_secret(new_key())
 
@@ -62,7 +62,7 @@ def list_keys(cluster_key_file: str) -> None:
     Examples:
       gossip-grpc key list --cluster-key-file cluster.key
     """
-    from gossip_grpc.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
 
     for authority in read_keys(cluster_key_file):
         click.echo(authority.key_id)
@@ -80,7 +80,7 @@ def ca(cluster_key_file: str) -> None:
       gossip-grpc members --tls-ca ca.crt --tls-name gossip-grpc \
           --token-file web.token
     """
-    from gossip_grpc.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
 
     for authority in read_keys(cluster_key_file):
         click.echo(authority.pem, nl=False)
@@ -96,7 +96,7 @@ def token(cluster_key_file: str) -> None:
     Examples:
       gossip-grpc key token --cluster-key-file cluster.key
     """
-    from gossip_grpc.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
 
     print_secret(read_keys(cluster_key_file)[0].token)
 
@@ -116,7 +116,7 @@ def client(directory: Path, cluster_key_file: str, valid: float) -> None:
       grpcurl -cacert web/ca.crt -cert web/client.crt -key web/client.key \
           -authority gossip-grpc 127.0.0.1:7947 list
     """
-    from gossip_grpc.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
 
     authorities = read_keys(cluster_key_file)
     now = datetime.datetime.now(datetime.UTC)

@@ -129,7 +129,7 @@ class KubernetesRelease:
 
     def _read_authorities(self) -> dict[str, bytes]:
         """Return `ca.crt` for clients; nothing if the nodes use no TLS."""
-        from gossip_grpc.security import cluster_key  # noqa: PLC0415  cryptography takes time to import
+        from gossip_grpc.process.security import cluster_key  # noqa: PLC0415  cryptography takes time to import
 
         if not self._tls_secrets:
             return {}

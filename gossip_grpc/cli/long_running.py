@@ -1,4 +1,4 @@
-"""Sets up the process of a command that runs until it is stopped, as `daemon/process.py` does for a node."""
+"""Sets up the process of a command that runs until it is stopped, as `node/daemon/process.py` does for a node."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from contextlib import ExitStack, contextmanager, redirect_stderr
 from typing import TextIO, cast
 
 from gossip_grpc.cli.base import warn
-from gossip_grpc.daemon.supervisor import Supervisor
-from gossip_grpc.platforms.file_limit import is_short_of_files, raise_file_limit
-from gossip_grpc.platforms.signals import HANGUP_SIGNALS, USER_SIGNALS, has_terminal
-from gossip_grpc.runtime.log_writer import LogWriter
+from gossip_grpc.common.platforms.file_limit import is_short_of_files, raise_file_limit
+from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, USER_SIGNALS, has_terminal
+from gossip_grpc.node.daemon.supervisor import Supervisor
+from gossip_grpc.process.runtime.log_writer import LogWriter
 
 MONITOR_INTERVAL = 5.0
 """Seconds between counts of the open files, unless the supervisor's watchdog needs a shorter interval."""

@@ -11,11 +11,11 @@ from pathlib import Path
 
 from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.template_rendering import TemplateError
-from gossip_grpc.platforms.children import split_command
-from gossip_grpc.platforms.file_limit import inherited_file_limit
-from gossip_grpc.platforms.files import open_descriptor, sync_descriptor
-from gossip_grpc.platforms.permissions import copy_permissions
-from gossip_grpc.runtime.commands import CommandError, CommandRun
+from gossip_grpc.common.platforms.children import split_command
+from gossip_grpc.common.platforms.file_limit import inherited_file_limit
+from gossip_grpc.common.platforms.files import open_descriptor, sync_descriptor
+from gossip_grpc.common.platforms.permissions import copy_permissions
+from gossip_grpc.process.runtime.commands import CommandError, CommandRun
 
 COMMAND_TIMEOUT = 300.0
 """Seconds that a command may run. By default systemd allows a service 180 s to restart."""

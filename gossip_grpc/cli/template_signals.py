@@ -9,8 +9,8 @@ import signal
 import time
 from queue import SimpleQueue
 
-from gossip_grpc.platforms.signals import HANGUP_SIGNALS, TERMINATE_SIGNALS, has_terminal
-from gossip_grpc.runtime.commands import STOP_POLL_INTERVAL
+from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, TERMINATE_SIGNALS, has_terminal
+from gossip_grpc.process.runtime.commands import STOP_POLL_INTERVAL
 
 
 class TemplateSignals:

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 
 from gossip_grpc.cli.long_running import handle_signal
-from gossip_grpc.platforms.signals import HANGUP_SIGNALS, TERMINATE_SIGNALS
+from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, TERMINATE_SIGNALS
 
 
 @contextmanager

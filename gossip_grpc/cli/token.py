@@ -26,12 +26,12 @@ from gossip_grpc.cli.key import print_secret
 from gossip_grpc.cli.kubernetes import KubernetesRelease
 from gossip_grpc.cli.times import format_time
 from gossip_grpc.common import input_files
+from gossip_grpc.common.platforms.files import sync_path
+from gossip_grpc.common.platforms.locks import try_lock
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.platforms.files import sync_path
-from gossip_grpc.platforms.locks import try_lock
 
 if TYPE_CHECKING:
-    from gossip_grpc.security.token_entries import TokenEntry
+    from gossip_grpc.process.security.token_entries import TokenEntry
 
 _LOCK_TIMEOUT = 10.0
 """Seconds for which a command waits for another one that changes the access file."""
@@ -62,7 +62,7 @@ def token() -> None:
 
 
 def _warn_about_patterns(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
-    from gossip_grpc.security.access import describe_pattern  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security.access import describe_pattern  # noqa: PLC0415 - imports gRPC
 
     for warning in filter(None, map(describe_pattern, given)):
         warn(warning)
@@ -144,7 +144,7 @@ def new(
       gossip-grpc kv put flags/banner on --token-file web.token
       gossip-grpc token new --kubernetes gossip-grpc --role read --name ops
     """
-    from gossip_grpc.security import access, token_entries  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security import access, token_entries  # noqa: PLC0415 - imports gRPC
 
     prefixes = {"prefixes": prefix, **kinds}
     if role == access.Role.ADMIN and any(prefixes.values()):
@@ -193,7 +193,7 @@ def list_tokens(settings: SharedOptions, access_file: str, kubernetes: str | Non
       gossip-grpc token list --access-file /etc/gossip-grpc/access.toml
       gossip-grpc token list --kubernetes gossip-grpc
     """
-    from gossip_grpc.security import token_entries  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security import token_entries  # noqa: PLC0415 - imports gRPC
 
     if kubernetes is None:
         entries = token_entries.list_tokens(access_file, input_files.read_text(access_file))
@@ -224,7 +224,7 @@ def revoke(wanted: tuple[str, ...], access_file: str, kubernetes: str | None, *,
       gossip-grpc token revoke 3fa9c1e0
       gossip-grpc token revoke shop --keep-newest --kubernetes gossip-grpc
     """
-    from gossip_grpc.security import token_entries  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.process.security import token_entries  # noqa: PLC0415 - imports gRPC
 
     def remove_from(path: str, text: str) -> tuple[list[TokenEntry], str]:
         entries = token_entries.list_tokens(path, text)

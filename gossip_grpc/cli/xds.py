@@ -17,12 +17,12 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options
 from gossip_grpc.cli.long_running import system_service
 from gossip_grpc.common.instance_lists import zone_from_environment
-from gossip_grpc.config import addresses
+from gossip_grpc.common.platforms.signals import TERMINATE_SIGNALS, add_loop_handler
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.platforms.signals import TERMINATE_SIGNALS, add_loop_handler
+from gossip_grpc.process.config import addresses
 
 if TYPE_CHECKING:
-    from gossip_grpc.security import ReloadingCredentials
+    from gossip_grpc.process.security import ReloadingCredentials
 
 CERTIFICATE_POLL_INTERVAL = 1.0
 """Seconds between checks for renewed certificate files."""
@@ -97,7 +97,7 @@ def xds(
             "--xds-tls-cert and --xds-tls-key, or use --insecure on a trusted network",
             code=EXIT_USAGE,
         )
-    from gossip_grpc.security import CertificateFiles, ReloadingCredentials  # noqa: PLC0415 - slow to import
+    from gossip_grpc.process.security import CertificateFiles, ReloadingCredentials  # noqa: PLC0415 - slow to import
 
     certificates = (
         ReloadingCredentials(CertificateFiles(xds_tls_ca, xds_tls_cert, xds_tls_key)) if xds_tls_cert else None
@@ -136,7 +136,7 @@ async def _run_server(
         from gossip_grpc.integrations.xds.server import XdsServer  # noqa: PLC0415 - needs the extra
     except ModuleNotFoundError as error:
         fail(str(error), code=EXIT_USAGE)
-    from gossip_grpc.security import tls  # noqa: PLC0415 - slow to import
+    from gossip_grpc.process.security import tls  # noqa: PLC0415 - slow to import
 
     credentials = reloader = None
     if certificates is not None:

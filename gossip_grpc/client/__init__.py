@@ -24,6 +24,7 @@ from gossip_grpc.common.lazy_exports import export_lazily
 if TYPE_CHECKING:
     from gossip_grpc.client.asynchronous import AsyncClient
     from gossip_grpc.client.blocking import Client
+    from gossip_grpc.client.limiter.limiter import Limiter
     from gossip_grpc.client.results import (
         Answer,
         AnswerStatus,
@@ -107,7 +108,6 @@ if TYPE_CHECKING:
         SessionLostError,
         UnavailableError,
     )
-    from gossip_grpc.limiter.limiter import Limiter
 else:
     __getattr__, __dir__ = export_lazily(  # only the command line skips the clients
         __name__,
@@ -121,7 +121,7 @@ else:
             ".streaming.registrations",
             ".streaming.responders",
             ".transport.connections",
-            "gossip_grpc.limiter.limiter",
+            "gossip_grpc.client.limiter.limiter",
         ),
     )
 

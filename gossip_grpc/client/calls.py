@@ -17,6 +17,7 @@ from google.protobuf.message import Message
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.results import Session
+from gossip_grpc.common.platforms.waits import wait_for_item
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2_grpc,
     counter_pb2_grpc,
@@ -28,10 +29,9 @@ from gossip_grpc.gen.gossip.v1 import (
     query_pb2_grpc,
     set_pb2_grpc,
 )
-from gossip_grpc.platforms.waits import wait_for_item
-from gossip_grpc.runtime.green_threads import create_queue
-from gossip_grpc.runtime.process import current_process
-from gossip_grpc.runtime.standard_services import health_pb2
+from gossip_grpc.process.runtime.green_threads import create_queue
+from gossip_grpc.process.runtime.process import current_process
+from gossip_grpc.process.runtime.standard_services import health_pb2
 
 DEFAULT_RECONNECT = math.inf
 """Seconds for which an interrupted stream tries to reconnect."""

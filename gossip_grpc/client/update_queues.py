@@ -15,7 +15,7 @@ from dataclasses import dataclass, field
 
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT
-from gossip_grpc.runtime.process import ProcessLocal
+from gossip_grpc.process.runtime.process import ProcessLocal
 
 MAX_FUNCTION_SECONDS = 1.0
 """For how long an update's function may hold up the queue. It may be waiting for one of the queued updates.

@@ -11,10 +11,10 @@ from functools import partial, wraps
 from typing import Any, TypeAlias, TypeVar, cast
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node
+from gossip_grpc.client.limiter.engine import OutagePolicy
+from gossip_grpc.client.limiter.limiter import make_rule
 from gossip_grpc.errors import ConfigError, GossipError
 from gossip_grpc.integrations import http_limits
-from gossip_grpc.limiter.engine import OutagePolicy
-from gossip_grpc.limiter.limiter import make_rule
 
 __all__ = ["RateLimitMiddleware"]
 

@@ -6,15 +6,15 @@ from collections.abc import Iterable
 from urllib.parse import parse_qsl
 
 from gossip_grpc.client import Limiter
+from gossip_grpc.client.limiter.engine import OutagePolicy
+from gossip_grpc.client.limiter.host.backend import HostTableSource
+from gossip_grpc.client.limiter.host.settings import build_config
 from gossip_grpc.common.arguments import check_timeout
 from gossip_grpc.common.rate_limit import DEFAULT_LIMITER_TIMEOUT
 from gossip_grpc.errors import ConfigError, InvalidArgumentError
 from gossip_grpc.integrations._client_addresses import TrustedProxies, list_entries
 from gossip_grpc.integrations._request_counter import ReadHeader, RequestCounter, RequestSummary, merge_headers
 from gossip_grpc.integrations._request_rates import MAX_PLAIN_KEY_LENGTH, REMAINING_HEADER, RequestRate
-from gossip_grpc.limiter.engine import OutagePolicy
-from gossip_grpc.limiter.host.backend import HostTableSource
-from gossip_grpc.limiter.host.settings import build_config
 
 __all__ = [
     "DEFAULT_KEY_PREFIX",

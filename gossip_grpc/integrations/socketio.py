@@ -29,10 +29,10 @@ from gossip_grpc.client.operations.events import publish_event
 from gossip_grpc.client.transport.connections import DEFAULT_TIMEOUT
 from gossip_grpc.errors import without_extra
 from gossip_grpc.integrations._socketio_backlog import MessageBacklog, OutgoingMessage
-from gossip_grpc.runtime.fork_safety import has_green_threads, use_threads
-from gossip_grpc.runtime.green_threads import call_in_thread_pool, enable_gevent
-from gossip_grpc.runtime.process import EXIT_TIMEOUT, ProcessLocal, call_at_exit
-from gossip_grpc.runtime.tasks import run_at_exit
+from gossip_grpc.process.runtime.fork_safety import has_green_threads, use_threads
+from gossip_grpc.process.runtime.green_threads import call_in_thread_pool, enable_gevent
+from gossip_grpc.process.runtime.process import EXIT_TIMEOUT, ProcessLocal, call_at_exit
+from gossip_grpc.process.runtime.tasks import run_at_exit
 
 try:
     from socketio import PubSubManager

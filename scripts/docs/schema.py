@@ -13,8 +13,8 @@ from pathlib import Path
 
 from google.protobuf.descriptor_pb2 import DescriptorProto, FieldDescriptorProto, FileDescriptorProto, FileDescriptorSet
 
-from gossip_grpc.config.node_settings import SETTINGS
 from gossip_grpc.gen.comments import COMMENTS
+from gossip_grpc.process.config.node_settings import SETTINGS
 from scripts.docs.tables import first_sentence, no_settings
 
 SCHEMA = Path(__file__).resolve().parents[2] / "proto"

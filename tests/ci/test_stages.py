@@ -17,7 +17,7 @@ from tests.support.stages import FOLDERS, find_stage, may_have_tests
         ("tests/new/test_a.py", ["real"], [], "real"),
         ("tests/docs/test_a.py", [], ["grpcurl"], "real"),
         ("tests/core/test_a.py", ["real", "long"], [], "long"),
-        ("tests/web/test_a.py", ["long"], ["page", "browser"], "browser"),
+        ("tests/node/web/test_a.py", ["long"], ["page", "browser"], "browser"),
         ("tests/core/test_a.py", ["long", "soak"], [], "soak"),
     ],
 )
@@ -27,7 +27,7 @@ def test_a_test_gets_its_stage_from_its_needs_and_that_stage_imports_its_file(pa
 
 
 def test_a_stage_without_a_mark_imports_only_its_folders():
-    assert not may_have_tests("tests/server/test_a.py", ["fast", "pure"])
+    assert not may_have_tests("tests/node/server/test_a.py", ["fast", "pure"])
 
 
 def test_every_listed_folder_exists():

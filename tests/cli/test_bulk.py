@@ -22,7 +22,7 @@ from gossip_grpc.client import AsyncClient, Item
 from gossip_grpc.client.operations.cluster import backup_with_size
 from gossip_grpc.common import parsing
 from gossip_grpc.core.model.records import Kind
-from gossip_grpc.embedding.node import Node
+from gossip_grpc.node.embedding.node import Node
 
 TIMES = f"expected {parsing.DURATION_SYNTAX}"
 INSTANTS = f"expected {parsing.TIMESTAMP_SYNTAX}; use ttl for a relative time"

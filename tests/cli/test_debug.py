@@ -14,10 +14,10 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.cli.top import _converged_members, _TopViewport
 from gossip_grpc.client import Origin, Status
+from tests.node.web.test_calls import run
+from tests.node.web.test_http import ask
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
-from tests.web.test_calls import run
-from tests.web.test_http import ask
 
 
 async def cli(*arguments: str) -> str:

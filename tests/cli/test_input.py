@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
-from gossip_grpc.discovery import definitions
+from gossip_grpc.node.discovery import definitions
 
 CONTROLS = "\x1b[2J\x07\x7f\x9b\u202e"
 

@@ -26,8 +26,8 @@ from gossip_grpc.client.operations.kv import delete_entries
 from gossip_grpc.core.model.promise import Group, Promise
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.errors import LocalError, Reason
-from gossip_grpc.server.servicers import data
-from gossip_grpc.storage import promises, schema
+from gossip_grpc.node.server.servicers import data
+from gossip_grpc.node.storage import promises, schema
 from tests.cli.test_bulk import command, load
 from tests.support.nodes import config
 

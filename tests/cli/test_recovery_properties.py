@@ -19,8 +19,8 @@ from click.testing import CliRunner
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import Item
-from gossip_grpc.server.servicers.cluster import ClusterServicer
-from gossip_grpc.storage import checkpoints
+from gossip_grpc.node.server.servicers.cluster import ClusterServicer
+from gossip_grpc.node.storage import checkpoints
 from tests.cli.test_bulk import command
 from tests.support.nodes import config
 

@@ -21,7 +21,7 @@ from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.storage import copies, files
+from gossip_grpc.node.storage import copies, files
 from tests.support.nodes import agree, config, settle, wait_until
 from tests.support.processes import DEADLINE
 

@@ -22,10 +22,10 @@ from gossip_grpc import Node
 from gossip_grpc.cli.template_output import COMMAND_TIMEOUT, OutputFile
 from gossip_grpc.cli.template_rendering import TemplateError
 from tests.integrations.test_xds_clients import ROOT, require_tools
+from tests.node.web.test_http import ask
 from tests.support.nodes import config, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.web.test_http import ask
 
 WEB = "{% for one in service('web') %}server {{ one }};\n{% endfor %}"
 
@@ -248,7 +248,7 @@ def test_a_hung_command_is_killed_with_its_children(
         """A fake clock that starts at 0, and jumps to the timeout once the command has started its child."""
         return COMMAND_TIMEOUT if next(asked) and content(started).endswith("\n") else 0.0
 
-    monkeypatch.setattr("gossip_grpc.runtime.commands.time", SimpleNamespace(monotonic=now, sleep=time.sleep))
+    monkeypatch.setattr("gossip_grpc.process.runtime.commands.time", SimpleNamespace(monotonic=now, sleep=time.sleep))
     command = f"sh -c 'sleep 600 & echo $! > {started}; wait'"
     file = OutputFile(tmp_path / "out", *((command, None) if is_check else (None, command)))
     with pytest.raises(TemplateError, match="did not exit within 300 s, and was killed"):

@@ -10,7 +10,7 @@ from click.testing import CliRunner
 
 from gossip_grpc.cli import token
 from gossip_grpc.cli.root import root
-from gossip_grpc.security.access import AccessFile, Role, format_entry, token_hash
+from gossip_grpc.process.security.access import AccessFile, Role, format_entry, token_hash
 
 FILE = Path("access.toml")
 

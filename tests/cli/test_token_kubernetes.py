@@ -18,9 +18,9 @@ import yaml
 from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
-from gossip_grpc.security import access, cluster_key
-from gossip_grpc.security.chains import find_trust_end
-from gossip_grpc.server.access.certificates import CREDENTIALS_POLL_INTERVAL
+from gossip_grpc.node.server.access.certificates import CREDENTIALS_POLL_INTERVAL
+from gossip_grpc.process.security import access, cluster_key
+from gossip_grpc.process.security.chains import find_trust_end
 from tests.support.releases import ROOT
 
 pytestmark = pytest.mark.real

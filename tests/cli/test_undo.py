@@ -18,11 +18,11 @@ from gossip_grpc.cli.history_coverage import find_uncovered
 from gossip_grpc.cli.times import PastTimeType, format_time
 from gossip_grpc.client import Dot, History, HistoryGap, HistorySource, Origin, Version, VersionState
 from gossip_grpc.core.model import records
-from gossip_grpc.security.access import Role
-from gossip_grpc.storage.journal import Journal
+from gossip_grpc.node.storage.journal import Journal
+from gossip_grpc.process.security.access import Role
 from tests.cli.test_bulk import command
 from tests.cli.test_history import read_all, restore
-from tests.security.test_access import TOKENS, access, of_role
+from tests.process.security.test_access import TOKENS, access, of_role
 from tests.support import processes
 from tests.support.networks import eventually
 from tests.support.nodes import agree, cluster, config

@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from gossip_grpc import AsyncClient, Node, UnavailableError
 from gossip_grpc.cli.root import root
-from gossip_grpc.storage import copies
+from gossip_grpc.node.storage import copies
 from tests.support.nodes import agree, config
 from tests.support.ports import closed_port
 

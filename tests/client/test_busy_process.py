@@ -5,8 +5,8 @@ from dataclasses import replace
 from gossip_grpc import BlockingNode, Client
 from gossip_grpc.client.operations.kv_watches import watch_entries
 from gossip_grpc.client.streaming import pacing
-from gossip_grpc.embedding.blocking import MAX_EVENTS_PER_HANDOVER
-from gossip_grpc.watch import log
+from gossip_grpc.node.embedding.blocking import MAX_EVENTS_PER_HANDOVER
+from gossip_grpc.node.watch import log
 from tests.support.nodes import config, wait_until
 from tests.support.processes import DEADLINE
 from tests.support.timing import CALL_TIMEOUT

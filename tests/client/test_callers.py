@@ -24,7 +24,7 @@ from gossip_grpc.client import (
     Registration,
     ResultStream,
 )
-from gossip_grpc.watch import log
+from gossip_grpc.node.watch import log
 from tests.client.facade import CALLERS, Facade, Running, running
 from tests.support.nodes import config, threads, until
 from tests.support.processes import DEADLINE

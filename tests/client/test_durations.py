@@ -18,7 +18,7 @@ from gossip_grpc import AsyncClient, Client, DeadlineError, InvalidArgumentError
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import Check, Item
 from gossip_grpc.client.transport import pipeline
-from gossip_grpc.security.cluster_key import new_key
+from gossip_grpc.process.security.cluster_key import new_key
 from tests.cli.test_short_lived import command
 from tests.client.facade import CALLERS, Facade, running
 from tests.support.nodes import config

@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from gossip_grpc import AsyncClient, Client, Node, UnavailableError
-from gossip_grpc.security import tls
+from gossip_grpc.process.security import tls
 from tests.client.facade import Facade
 from tests.support.nodes import config
 from tests.support.ports import closed_port, free_ports

@@ -15,7 +15,7 @@ from gossip_grpc import AsyncClient, Client, ConfigError, InvalidArgumentError, 
 from gossip_grpc.client import upload
 from gossip_grpc.client.transport import pipeline
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
-from gossip_grpc.security import cluster_key
+from gossip_grpc.process.security import cluster_key
 from tests.client.facade import Facade
 from tests.client.fake_node import Fault, serving
 from tests.support.nodes import cluster, config

@@ -9,10 +9,10 @@ import pytest
 
 from gossip_grpc import AsyncClient, Client, ClusterKeyFile, Node
 from gossip_grpc.client.transport import connector, node_choice, stream_moves
-from gossip_grpc.security.access import Role, format_entry
-from gossip_grpc.security.cluster_key import new_key
-from gossip_grpc.server.access import certificates
-from gossip_grpc.server.fleet import heartbeats
+from gossip_grpc.node.server.access import certificates
+from gossip_grpc.node.server.fleet import heartbeats
+from gossip_grpc.process.security.access import Role, format_entry
+from gossip_grpc.process.security.cluster_key import new_key
 from tests.client.balancer import balance
 from tests.client.facade import Facade
 from tests.support.nodes import agree, cluster, config, read_into, until

@@ -36,11 +36,11 @@ from gossip_grpc.client.transport import connections
 from gossip_grpc.common.responses import MAX_SILENCE
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2, kv_pb2_grpc
-from gossip_grpc.security import access, cluster_key, tls
-from gossip_grpc.server.access import callers
-from gossip_grpc.server.transport import handlers
-from gossip_grpc.web.calls import HttpCaller
-from gossip_grpc.web.http import HttpExchange, _HttpConnection
+from gossip_grpc.node.server.access import callers
+from gossip_grpc.node.server.transport import handlers
+from gossip_grpc.node.web.calls import HttpCaller
+from gossip_grpc.node.web.http import HttpExchange, _HttpConnection
+from gossip_grpc.process.security import access, cluster_key, tls
 from tests.conftest import IN_CI
 from tests.support.callers import Caller
 from tests.support.networks import Network
@@ -70,7 +70,7 @@ def test_one_function_makes_all_channels() -> None:
     sources = {path: path.read_text() for path in PACKAGE.rglob("*.py")}
     named = {path: channels_made(source) for path, source in sources.items() if any(map(source.__contains__, MAKERS))}
     made = {str(path.relative_to(PACKAGE)): set(names) for path, names in named.items() if names}
-    assert made == {"security/tls.py": MAKERS}
+    assert made == {"process/security/tls.py": MAKERS}
 
 
 @pytest.mark.parametrize(

@@ -27,11 +27,11 @@ from gossip_grpc.client import (
     Origin,
 )
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents
-from gossip_grpc.server import running_node
+from gossip_grpc.node.server import running_node
 from tests.cli.test_template import content, running, until_written
+from tests.node.web.test_calls import KV, call
 from tests.support.nodes import take, until
 from tests.support.ports import closed_port
-from tests.web.test_calls import KV, call
 
 
 def release(number: int, keys: int = 20, prefix: str = "config/") -> dict[str, str]:

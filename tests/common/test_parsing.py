@@ -13,11 +13,11 @@ import pytest
 from gossip_grpc.cli.base import DURATION, CaseInsensitiveChoice, split_list_option
 from gossip_grpc.cli.bulk import _parse_item
 from gossip_grpc.common import parsing
-from gossip_grpc.config import load
-from gossip_grpc.discovery import definitions
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.web.requests import from_json
+from gossip_grpc.node.discovery import definitions
+from gossip_grpc.node.web.requests import from_json
+from gossip_grpc.process.config import load
 
 
 def setting(name: str, text: str, place: str, folder: Path) -> Any:

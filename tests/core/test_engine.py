@@ -46,8 +46,8 @@ from gossip_grpc.core.sync.inbound import MAX_ANNOUNCED_DELTA, TRANSFER_TIMEOUT
 from gossip_grpc.core.sync.scheduler import SESSION_FETCH_INTERVAL, TRANSFERS_LOST_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason, RemoteError
-from gossip_grpc.wire.digests import decode_delta
-from gossip_grpc.wire.records import encode_records
+from gossip_grpc.node.wire.digests import decode_delta
+from gossip_grpc.node.wire.records import encode_records
 from tests.core.crdt.shadow import Shadow
 from tests.core.virtual import SILENT, VirtualCluster
 from tests.support.samples import A, B, C, count_guards, cover_dots, member, new_engine, register

@@ -8,7 +8,6 @@ from typing import NamedTuple
 
 import pytest
 
-from gossip_grpc.config import Config
 from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.members.membership import MemberState
@@ -34,7 +33,8 @@ from gossip_grpc.errors import LocalError, NotFoundError, Reason
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.lab.sim.stats import KIND_PROBE
-from gossip_grpc.wire import digests
+from gossip_grpc.node.wire import digests
+from gossip_grpc.process.config import Config
 from tests.support.samples import A, B, C, D, accusation, member
 
 ALIVE, SUSPECT, DEAD, LEFT = MemberState.ALIVE, MemberState.SUSPECT, MemberState.DEAD, MemberState.LEFT

@@ -15,8 +15,8 @@ from gossip_grpc.core.messages import Graft, Have, Prune
 from gossip_grpc.core.model.records import Dot, Origin
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
-from gossip_grpc.wire import digests
-from gossip_grpc.wire.records import MAX_RECEIVED_RECORDS
+from gossip_grpc.node.wire import digests
+from gossip_grpc.node.wire.records import MAX_RECEIVED_RECORDS
 from tests.core.virtual import VirtualCluster
 
 MOST = 2**64 - 1

@@ -19,7 +19,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
-from gossip_grpc.server.servicers.peers import PeerServicer
+from gossip_grpc.node.server.servicers.peers import PeerServicer
 from tests.core.virtual import VirtualCluster
 from tests.support.nodes import config
 from tests.support.processes import DEADLINE

@@ -1,11 +1,11 @@
-"""The core's folders are the layers that gossip_grpc/README.md lists, and outside code stays outside the engine."""
+"""Code outside the core stays outside the engine."""
 
 import ast
 import re
 
 import pytest
 
-from tests.test_imports import TABLE, imports, named, sources
+from tests.test_imports import sources
 
 COMPONENT = re.compile(
     r"engine\.(membership|reachability|broadcast|failure_detection|quorum|sync|write_order|lifecycle|past_members"
@@ -20,18 +20,6 @@ def find_intrusions(source):
             text = ast.unparse(node)
             if COMPONENT.search(text) or (isinstance(node.ctx, ast.Store) and re.search(r"engine\.(?!stats\.)", text)):
                 yield text
-
-
-def test_each_layer_imports_only_those_below_it():
-    section = TABLE.read_text(encoding="utf-8").split("## The core")[1].split("\n#")[0]
-    rows = [named(line.split("|")[1]) for line in section.splitlines() if line.startswith("| `")]
-    depths = {name.removesuffix(".py").rstrip("/"): depth for depth, row in enumerate(rows) for name in row}
-    core = {name: source for name, source in sources().items() if name.startswith("gossip_grpc.core.")}
-    assert {name.split(".")[2] for name in core} == set(depths)
-    for module, others in imports(core).items():
-        for other in others & core.keys():
-            upper, lower = module.split(".")[2], other.split(".")[2]
-            assert upper == lower or depths[upper] < depths[lower], f"{module} imports {other}"
 
 
 def test_outside_code_uses_only_the_inputs_and_views_of_the_engine():

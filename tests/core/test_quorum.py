@@ -9,7 +9,7 @@ from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.model.voters import MAX_PROPOSALS, VoterSet, merge_voters
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.lab.sim.majority import MajorityCheck
-from gossip_grpc.wire.voters import decode_voters, encode_voters
+from gossip_grpc.node.wire.voters import decode_voters, encode_voters
 from tests.core.test_outages import cut
 from tests.core.test_sync_state import LOST_MAJORITY, Cluster
 

@@ -26,7 +26,7 @@ from gossip_grpc.core.sync.inbound import InboundDelta
 from gossip_grpc.core.writing import writes
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError, NotReadyError, Reason
-from gossip_grpc.wire import digests
+from gossip_grpc.node.wire import digests
 from tests.core.crdt.expiry_world import ExpiryWorld
 from tests.core.crdt.shadow import Shadow
 from tests.core.crdt.test_schedules import run_schedule

@@ -14,8 +14,8 @@ from gossip_grpc.lab.sim.host import START_UNIX_TIME, SimulatedHost
 from gossip_grpc.lab.sim.links import Latency, LinkQuality
 from gossip_grpc.lab.sim.schedule import ClusterSpec, Schedule
 from gossip_grpc.lab.sim.world import World
-from gossip_grpc.peers.links import WriteFrames
-from gossip_grpc.peers.protocol import Exchange, Output
+from gossip_grpc.node.peers.links import WriteFrames
+from gossip_grpc.node.peers.protocol import Exchange, Output
 
 SILENT = DetectorSettings(heartbeat_interval=1e9)
 """Disables heartbeats, for tests of replication. Failure detection has its own tests."""

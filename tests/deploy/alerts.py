@@ -25,9 +25,9 @@ from pathlib import Path
 from typing import Any
 
 from gossip_grpc import AsyncClient, ClusterKeyFile, GossipError
-from gossip_grpc.security.access import new_token
-from gossip_grpc.security.cluster_key import Authority, new_key, parse_keys
-from gossip_grpc.storage.files import DATABASE
+from gossip_grpc.node.storage.files import DATABASE
+from gossip_grpc.process.security.access import new_token
+from gossip_grpc.process.security.cluster_key import Authority, new_key, parse_keys
 from tests.support.networks import CLIENT_PORT, Cluster, Network
 from tests.support.ports import free_ports
 

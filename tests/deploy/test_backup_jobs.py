@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from gossip_grpc import BlockingNode
-from gossip_grpc.storage import copies
+from gossip_grpc.node.storage import copies
 from tests.support.nodes import DEADLINE, config
 from tests.support.releases import ROOT
 

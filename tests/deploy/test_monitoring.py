@@ -12,12 +12,12 @@ import pytest
 import yaml
 
 from gossip_grpc import Node
-from gossip_grpc.discovery import definitions
-from gossip_grpc.server.access import certificates
+from gossip_grpc.node.discovery import definitions
+from gossip_grpc.node.server.access import certificates
+from tests.node.web.test_http import ask
 from tests.support.nodes import config
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
-from tests.web.test_http import ask
 
 DEPLOY = Path(__file__).parents[2] / "deploy"
 RULES = DEPLOY / "prometheus" / "alerts.yaml"

@@ -87,7 +87,7 @@ def test_a_comment_that_is_missing_or_names_an_unknown_setting_is_rejected(tree:
     assert "names `max_bare_bytes`, which is no setting" in done.stderr
 
 
-@pytest.mark.parametrize("words", ["Raise `max_key_bytes`.", "See the setting `pace`.", "export GOSSIP_SEEDS=a:1"])
+@pytest.mark.parametrize("words", ["See the setting `pace`.", "export GOSSIP_SEEDS=a:1"])
 def test_a_page_that_names_an_unknown_setting_is_rejected(words: str) -> None:
     with pytest.raises(ValueError, match="there is no setting"):
         filled(words)

@@ -13,8 +13,8 @@ from textwrap import indent
 import pytest
 
 from gossip_grpc import AsyncClient, PermissionDeniedError
-from gossip_grpc.security.access import Role
-from tests.security.test_access import TOKENS, access, of_role, serving
+from gossip_grpc.process.security.access import Role
+from tests.process.security.test_access import TOKENS, access, of_role, serving
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE, cluster
 

@@ -25,10 +25,10 @@ from examples.embedding.test_with_a_cluster import (
 )
 from gossip_grpc import BlockingNode, Config, ConfigError, KeyNotFoundError, Node, UnavailableError
 from gossip_grpc.client import AsyncClient, Client, KeyValueEventKind, MemberStatus
-from gossip_grpc.embedding.node import run_loop
-from gossip_grpc.server.transport.listeners import Servers
-from gossip_grpc.storage.files import Directory
-from gossip_grpc.storage.writer import Storage
+from gossip_grpc.node.embedding.node import run_loop
+from gossip_grpc.node.server.transport.listeners import Servers
+from gossip_grpc.node.storage.files import Directory
+from gossip_grpc.node.storage.writer import Storage
 from tests.support.nodes import config, threads, wait_until
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE

@@ -9,8 +9,8 @@ from typing import Any
 
 from gossip_grpc import CertificateFiles, ClusterKeyFile
 from gossip_grpc.client import AsyncClient
-from gossip_grpc.security.access import Role, format_entry, new_token
-from gossip_grpc.security.cluster_key import Authority, new_key, parse_keys
+from gossip_grpc.process.security.access import Role, format_entry, new_token
+from gossip_grpc.process.security.cluster_key import Authority, new_key, parse_keys
 
 LOADED = 20.0
 """Seconds until every process has loaded a new file: nodes and clients check every five seconds."""

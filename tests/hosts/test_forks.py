@@ -8,7 +8,7 @@ import re
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.runtime import fork_safety
+from gossip_grpc.process.runtime import fork_safety
 from tests.hosts.programs import output
 
 pytestmark = pytest.mark.long

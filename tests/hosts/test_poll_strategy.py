@@ -14,7 +14,7 @@ import contextlib, logging, os, pathlib, sys, threading, time
 from concurrent.futures import ThreadPoolExecutor
 import grpc
 from gossip_grpc import Client
-from gossip_grpc.runtime import poll_cost
+from gossip_grpc.process.runtime import poll_cost
 
 poll_cost.WARNING_CONNECTIONS, poll_cost.CHECK_INTERVAL, warned = 5, 0.01, threading.Event()
 logging.getLogger("gossip_grpc").addFilter(lambda record: print(record.getMessage(), flush=True) or warned.set())

@@ -15,11 +15,11 @@ from tests.test_imports import sources
 OTHER_USES = {
     "cli": {"atexit"},  # the command owns its process
     "cli.long_running": {"getpid"},  # for systemd, like the next two
-    "daemon.supervisor": {"getpid"},
-    "platforms.children": {"getpid"},
-    "platforms.signals": {"getpid"},  # process 1 of a container
-    "platforms.forks": {"register_at_fork", "register_fork_hooks"},  # the call that Windows lacks
-    "storage.files": {"getpid"},  # names the owner in a lock file
+    "node.daemon.supervisor": {"getpid"},
+    "common.platforms.children": {"getpid"},
+    "common.platforms.signals": {"getpid"},  # process 1 of a container
+    "common.platforms.forks": {"register_at_fork", "register_fork_hooks"},  # the call that Windows lacks
+    "node.storage.files": {"getpid"},  # names the owner in a lock file
 }
 
 
@@ -29,12 +29,12 @@ def test_one_module_has_all_fork_hooks_exit_hooks_and_process_id_checks():
         for name, source in sources().items()
         if (uses := re.findall("getpid|atexit|register_at_fork|register_fork_hooks", source))
     }
-    assert found.pop("runtime.process")
-    assert found == OTHER_USES, "use the helpers of gossip_grpc/runtime/process.py"
+    assert found.pop("process.runtime.process")
+    assert found == OTHER_USES, "use the helpers of gossip_grpc/process/runtime/process.py"
 
 
 def run(program):
-    command = [sys.executable, "-uc", f"import os\nfrom gossip_grpc.runtime import process\n{program}"]
+    command = [sys.executable, "-uc", f"import os\nfrom gossip_grpc.process.runtime import process\n{program}"]
     done = subprocess.run(command, stdout=subprocess.PIPE, text=True, timeout=DEADLINE, check=False)
     return done.returncode, done.stdout.splitlines()
 
@@ -107,7 +107,7 @@ async def test_an_immediate_exit_sends_the_socketio_backlog_of_a_stopped_loop(no
 import asyncio, os, socketio
 from gossip_grpc import UnavailableError
 from gossip_grpc.integrations.socketio import AsyncGossipManager
-from gossip_grpc.runtime import process
+from gossip_grpc.process.runtime import process
 process.EXIT_TIMEOUT = {DEADLINE}
 manager, loop = AsyncGossipManager(os.environ["NODE"], timeout={DEADLINE}), asyncio.new_event_loop()
 async def fail_once(call):
@@ -128,7 +128,7 @@ os._exit(0)
 def test_a_forked_job_that_runs_inside_the_immediate_exit_of_another_module_is_flushed(tmp_path):
     (tmp_path / "job.py").write_text("""
 import os
-from gossip_grpc.runtime import process
+from gossip_grpc.process.runtime import process
 class Buffer:
     def flush(self, seconds): print("flushed")
 buffer = Buffer()

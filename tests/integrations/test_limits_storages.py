@@ -23,11 +23,11 @@ from limits.errors import ConfigurationError, StorageError
 from limits.storage import storage_from_string
 
 from gossip_grpc import BlockingNode, ClusterKeyFile, Config, GossipError, UnavailableError
+from gossip_grpc.client.limiter.host import holder
 from gossip_grpc.integrations.limits import counters, storages
-from gossip_grpc.limiter.host import holder
 from gossip_grpc.testing import cluster
+from tests.client.limiter.host_nodes import run_nodes_in_threads
 from tests.integrations.app_servers import DAY, avoid_midnight, eventually
-from tests.limiter.host_nodes import run_nodes_in_threads
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 from tests.support.timing import shorten
@@ -124,7 +124,7 @@ def test_the_reset_time_follows_the_clock_of_the_node(
     daemon: BlockingNode, open_storage: OpenStorage, monkeypatch: pytest.MonkeyPatch, skew: float
 ) -> None:
     monkeypatch.setattr(counters, "time", SimpleNamespace(time=lambda: time.time() + skew, monotonic=time.monotonic))
-    monkeypatch.setattr("gossip_grpc.limiter.node.reporter.time", counters.time)
+    monkeypatch.setattr("gossip_grpc.client.limiter.node.reporter.time", counters.time)
     storage, key = open_storage(f"gossip://{daemon.client_address}"), THREE_A_DAY.key_for()
     storage.incr(key, DAY)
     seconds_left = DAY - time.time() % DAY
@@ -309,7 +309,7 @@ async def test_hits_that_are_cleared_during_an_outage_are_not_reported_after_it(
 def test_a_hung_seed_delays_only_the_first_request_and_fails_none(
     open_storage: OpenStorage, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shorten(monkeypatch, "gossip_grpc.host_node.node.LAST_SYNC_TIMEOUT", 0.01)
+    shorten(monkeypatch, "gossip_grpc.node.host_node.node.LAST_SYNC_TIMEOUT", 0.01)
     with socket.create_server(("127.0.0.1", 0)) as silent:
         uri = f"gossip+embedded://127.0.0.1:{silent.getsockname()[1]}?bootstrap_window=600&data_dir={tmp_path}"
         started = time.monotonic()

@@ -21,7 +21,7 @@ from google.protobuf.wrappers_pb2 import StringValue
 
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
-from gossip_grpc.security.cluster_key import Authority
+from gossip_grpc.process.security.cluster_key import Authority
 from tests.conftest import IN_CI
 from tests.support import processes
 from tests.support.nodes import config, until

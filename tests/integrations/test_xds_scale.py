@@ -11,9 +11,9 @@ import pytest
 from envoy_data_plane.envoy.service.discovery.v3 import DiscoveryRequest
 
 from gossip_grpc import Node
+from gossip_grpc.common.platforms.file_limit import raise_file_limit
 from gossip_grpc.integrations.xds.resources import ENDPOINTS_TYPE
 from gossip_grpc.integrations.xds.server import ADS_SERVICE
-from gossip_grpc.platforms.file_limit import raise_file_limit
 from tests.integrations.test_xds_clients import CLI, ROOT, run_program, wait_for_port
 from tests.support.processes import DEADLINE
 

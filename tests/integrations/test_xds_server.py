@@ -22,7 +22,7 @@ from gossip_grpc.integrations.xds import server as xds
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from gossip_grpc.integrations.xds.resources import ENDPOINTS_TYPE, LISTENER_TYPE
 from gossip_grpc.integrations.xds.server import ADS_SERVICE, MAX_SUBSCRIPTIONS, XdsServer
-from tests.server.http2 import frames
+from tests.node.server.http2 import frames
 from tests.support import networks
 from tests.support.nodes import until
 from tests.support.processes import DEADLINE

@@ -10,7 +10,7 @@ from contextlib import ExitStack
 from pathlib import Path
 
 from gossip_grpc import Client, ClusterKeyFile
-from gossip_grpc.security.cluster_key import new_key
+from gossip_grpc.process.security.cluster_key import new_key
 from tests.kubernetes.commands import ask, helm, kubectl, members, run, secret, step, wait_for_rollout, wait_until
 
 HEAD_OFFICE = {"head-1": 17946, "head-2": 17956}

@@ -20,7 +20,7 @@ from pathlib import Path
 
 import yaml
 
-from gossip_grpc.security.cluster_key import Authority, new_key, parse_keys
+from gossip_grpc.process.security.cluster_key import Authority, new_key, parse_keys
 from gossip_grpc.version import __version__
 from tests.deploy.alerts import Prometheus
 from tests.kubernetes.branch import check_branch

@@ -1,7 +1,7 @@
 import pytest
 
+from tests.node.server.http2.conftest import engine  # noqa: F401
 from tests.safety.transports import TRANSPORTS
-from tests.server.http2.conftest import engine  # noqa: F401
 
 
 @pytest.fixture(params=TRANSPORTS)

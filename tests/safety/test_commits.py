@@ -9,7 +9,7 @@ from unittest.mock import patch
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.server.transport.batches import Batch
+from gossip_grpc.node.server.transport.batches import Batch
 from tests.safety.cases import CASES, LARGE, METHODS, create_data
 from tests.safety.transports import SingleCalls, SmallCalls, connect, fill_queue, method_table, path_of
 from tests.support.engines import use_engine

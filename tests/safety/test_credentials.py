@@ -13,14 +13,14 @@ from typing import NamedTuple
 import pytest
 
 from gossip_grpc import ClusterKeyFile, Node
-from gossip_grpc.security import Credentials, tls
-from gossip_grpc.security.access import Data, Role, format_entry
-from gossip_grpc.server import stream_checks
-from gossip_grpc.server.access import certificates
+from gossip_grpc.node.server import stream_checks
+from gossip_grpc.node.server.access import certificates
+from gossip_grpc.process.security import Credentials, tls
+from gossip_grpc.process.security.access import Data, Role, format_entry
+from tests.process.security.test_security import KEYS, Office, write
 from tests.safety.cases import CASES, list_names
 from tests.safety.test_permissions import find_need
 from tests.safety.transports import Http, Json, SingleCalls, connect, fill_queue, method_table, path_of
-from tests.security.test_security import KEYS, Office, write
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE
 

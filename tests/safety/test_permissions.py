@@ -8,7 +8,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.security.access import Data, Role, format_entry
+from gossip_grpc.process.security.access import Data, Role, format_entry
 from tests.safety.cases import CASES, METHODS, NAME_FIELDS, OWN, SHARED, create_data
 from tests.safety.transports import SmallCalls, connect, method_table, path_of
 from tests.support.nodes import config

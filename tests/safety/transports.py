@@ -12,7 +12,7 @@ from google.protobuf import json_format
 from google.rpc import code_pb2, status_pb2
 
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, pipeline_pb2, pipeline_pb2_grpc
-from gossip_grpc.security import tls
+from gossip_grpc.process.security import tls
 from tests.safety.cases import METHODS
 
 PADDING = b"\xfa\xff\x03\x7f" + bytes(0x7F)

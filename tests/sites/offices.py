@@ -13,7 +13,7 @@ from contextlib import asynccontextmanager
 from itertools import combinations
 from pathlib import Path
 
-from gossip_grpc.security.cluster_key import new_key
+from gossip_grpc.process.security.cluster_key import new_key
 from tests.support.networks import Cluster, Host, Network
 from tests.support.switch import Line
 

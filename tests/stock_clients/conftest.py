@@ -4,7 +4,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 
-from gossip_grpc.security.cluster_key import new_key
+from gossip_grpc.process.security.cluster_key import new_key
 from tests.stock_clients.contract_programs import LANGUAGES, build_program
 from tests.support.processes import DEADLINE
 

@@ -13,9 +13,9 @@ import pytest
 
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.errors import ResourceExhaustedError
-from gossip_grpc.security.access import Role, format_entry
-from gossip_grpc.security.cluster_key import new_key
-from gossip_grpc.server.access import certificates
+from gossip_grpc.node.server.access import certificates
+from gossip_grpc.process.security.access import Role, format_entry
+from gossip_grpc.process.security.cluster_key import new_key
 from tests.stock_clients.contract_programs import run_program
 from tests.stock_clients.nginx import DRAIN_SECONDS, run_nginx
 from tests.stock_clients.shops import ROOT, list_tls_variables
@@ -205,7 +205,9 @@ async def test_a_reconnect_does_not_undo_a_deregistration(stack, connect, monkey
     for port, _ in enumerate(programs, 8000):
         await second.deregister("shop", port, address="192.0.2.1", scope="all")
     await first.stop()
-    await expect_log([one for one in programs if one.name != "python"], "deregistered")  # tests/discovery has Python
+    await expect_log(
+        [one for one in programs if one.name != "python"], "deregistered"
+    )  # tests/node/discovery has Python
     assert await second.resolve("shop") == []
 
 

@@ -17,7 +17,7 @@ from collections import Counter
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.server.servicers.discovery import DiscoveryServicer
+from gossip_grpc.node.server.servicers.discovery import DiscoveryServicer
 from tests.stock_clients.contract_programs import LANGUAGES, run_program
 from tests.stock_clients.nginx import run_nginx
 from tests.stock_clients.service_address import ServiceAddress

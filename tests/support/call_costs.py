@@ -29,11 +29,11 @@ from unittest.mock import patch
 import grpc.aio
 
 import gossip_grpc
-from gossip_grpc.config import Config
 from gossip_grpc.core.messages import GossipStats
-from gossip_grpc.embedding.node import Node
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
-from gossip_grpc.server.fairness import fair_queue
+from gossip_grpc.node.embedding.node import Node
+from gossip_grpc.node.server.fairness import fair_queue
+from gossip_grpc.process.config import Config
 
 SAMPLES = 100
 """Calls of each kind. The 10th percentile counts: timers add their work to many calls, and do that of a few."""

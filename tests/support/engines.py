@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossip_grpc.embedding.node import Node
+from gossip_grpc.node.embedding.node import Node
 
 ENGINES = ("grpcio", "nghttp2")
 

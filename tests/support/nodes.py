@@ -14,11 +14,11 @@ from unittest.mock import patch
 import pytest
 
 from gossip_grpc import BlockingNode, testing
-from gossip_grpc.config import Config
-from gossip_grpc.embedding.node import Node
-from gossip_grpc.server.transport import listeners
-from gossip_grpc.server.transport.listeners import Servicers
-from gossip_grpc.storage import schema
+from gossip_grpc.node.embedding.node import Node
+from gossip_grpc.node.server.transport import listeners
+from gossip_grpc.node.server.transport.listeners import Servicers
+from gossip_grpc.node.storage import schema
+from gossip_grpc.process.config import Config
 from tests.support.processes import DEADLINE
 from tests.support.settling import is_settled, wait_until_settled
 

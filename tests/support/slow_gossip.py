@@ -6,10 +6,10 @@ import asyncio
 import runpy
 
 from gossip_grpc.core.messages import Records
-from gossip_grpc.peers.driver import Driver
-from gossip_grpc.peers.links import WriteFrames
-from gossip_grpc.peers.protocol import Exchange, ProbeExchange
-from gossip_grpc.peers.streams import LinkStreams
+from gossip_grpc.node.peers.driver import Driver
+from gossip_grpc.node.peers.links import WriteFrames
+from gossip_grpc.node.peers.protocol import Exchange, ProbeExchange
+from gossip_grpc.node.peers.streams import LinkStreams
 
 DELAY = 1.0
 

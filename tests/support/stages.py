@@ -3,11 +3,11 @@
 from collections.abc import Collection
 
 FOLDERS = {
-    "fast": "test_ common/ config/ wire/ core/crdt/ core/members/ core/replica/",
+    "fast": "test_ common/test_ process/config/ node/wire/ core/crdt/ core/members/ core/replica/",
     "pure": "core/ lab/ docs/ bench/ proto/ compatibility/surface/ compatibility/differential/",
-    "transports": "safety/ server/http2/",
-    "real": """ci/ compatibility/release_check/ daemon/ deploy/ examples/ field/ go/ hosts/ platforms/ sites/
-        stock_clients/""",
+    "transports": "safety/ node/server/http2/",
+    "real": """ci/ compatibility/release_check/ node/daemon/ deploy/ examples/ field/ go/ hosts/
+        common/platforms/ sites/ stock_clients/""",
 }
 """The paths within tests/ whose unmarked tests have a stage. The first match counts, and all others are `virtual`."""
 

@@ -6,7 +6,10 @@ import pkgutil
 import random
 from importlib import import_module
 
-PACKAGES = ("client", "discovery", "embedding", "limiter.node", "peers", "queries", "server", "watch", "web")
+PACKAGES = (
+    "client",
+    *(f"node.{name}" for name in ("discovery", "embedding", "peers", "queries", "server", "watch", "web")),
+)
 """The packages that keep their own objects in sets. The core has no such sets, or the simulator would not repeat."""
 
 _entropy = random.Random()

@@ -7,7 +7,7 @@ import grpc.aio
 import pytest
 from grpc import StatusCode
 
-from gossip_grpc.peers.failures import is_connect_failure, summarize_call_error
+from gossip_grpc.node.peers.failures import is_connect_failure, summarize_call_error
 from tests.support.nodes import until
 from tests.support.ports import closed_port
 

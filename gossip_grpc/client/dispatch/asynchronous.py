@@ -25,8 +25,8 @@ from gossip_grpc.client.transport.pool import Connection, OpenStream
 from gossip_grpc.client.transport.probes import HEALTH_REQUEST, read_health_error
 from gossip_grpc.common.responses import reading
 from gossip_grpc.errors import GossipError
-from gossip_grpc.runtime.fork_safety import use_asyncio
-from gossip_grpc.runtime.process import ProcessLocal
+from gossip_grpc.process.runtime.fork_safety import use_asyncio
+from gossip_grpc.process.runtime.process import ProcessLocal
 
 T = TypeVar("T")
 

@@ -27,7 +27,7 @@ from gossip_grpc.client.transport.retries import is_provable_write, leaves_node_
 from gossip_grpc.common.request_ids import format_request_id
 from gossip_grpc.errors import GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, event_pb2
-from gossip_grpc.runtime.process import ProcessLocal
+from gossip_grpc.process.runtime.process import ProcessLocal
 
 if TYPE_CHECKING:
     from gossip_grpc.client.streaming.streams import ResumableStream

@@ -24,8 +24,8 @@ from gossip_grpc.client.transport.monitor import NodeMonitor
 from gossip_grpc.client.transport.pool import Connection, OpenStream
 from gossip_grpc.client.transport.probes import HEALTH_REQUEST, read_health_error
 from gossip_grpc.errors import GossipError
-from gossip_grpc.runtime.fork_safety import use_threads
-from gossip_grpc.runtime.process import ProcessLocal, call_at_normal_exit, current_process, keep_inherited
+from gossip_grpc.process.runtime.fork_safety import use_threads
+from gossip_grpc.process.runtime.process import ProcessLocal, call_at_normal_exit, current_process, keep_inherited
 
 if TYPE_CHECKING:
     from gossip_grpc.client.streaming.streams import ResumableStream

@@ -25,8 +25,8 @@ from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.failover import REJECTED_BACKOFF
 from gossip_grpc.errors import DeadlineError, UnavailableError
-from gossip_grpc.runtime.fork_safety import use_threads
-from gossip_grpc.runtime.green_threads import enable_gevent
+from gossip_grpc.process.runtime.fork_safety import use_threads
+from gossip_grpc.process.runtime.green_threads import enable_gevent
 
 RECONNECT_DELAY = 1.0
 """Maximum seconds before reconnecting after no node was available."""

@@ -33,9 +33,9 @@ from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import BlockingSubchannel, Subchannel
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.errors import DeadlineError, InvalidArgumentError, UnavailableError
-from gossip_grpc.runtime.fork_safety import use_threads
-from gossip_grpc.runtime.process import ProcessLocal
-from gossip_grpc.security import tls
+from gossip_grpc.process.runtime.fork_safety import use_threads
+from gossip_grpc.process.runtime.process import ProcessLocal
+from gossip_grpc.process.security import tls
 
 VALIDATION_TIMEOUT = 1.0
 """Seconds that a new blocking channel waits for a node to accept or reject the service's name."""

@@ -23,8 +23,8 @@ from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.logs import log_visibly
 from gossip_grpc.client.results import Value
-from gossip_grpc.platforms.files import sync_descriptor
-from gossip_grpc.runtime.process import call_at_exit, current_process
+from gossip_grpc.common.platforms.files import sync_descriptor
+from gossip_grpc.process.runtime.process import call_at_exit, current_process
 
 SAVE_INTERVAL = 1.0
 """Minimum seconds between two writes of the file, because each one writes all keys."""

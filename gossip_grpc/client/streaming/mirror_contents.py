@@ -20,7 +20,7 @@ from gossip_grpc.client.calls import RequestStream
 from gossip_grpc.client.operations.fields import read_dot, read_value
 from gossip_grpc.client.results import Dot, KeyValueEvent, KeyValueEventKind, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.runtime.process import ProcessLocal
+from gossip_grpc.process.runtime.process import ProcessLocal
 
 OVERLAY_TIMEOUT = 30.0
 """Seconds for which a healthy mirror shows a write that its watch does not deliver. That happens if the watch is at

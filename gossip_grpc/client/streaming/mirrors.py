@@ -37,8 +37,8 @@ from gossip_grpc.client.streaming.mirror_contents import (
     read_snapshot_chunk,
     writes_of,
 )
-from gossip_grpc.runtime.green_threads import enable_gevent
-from gossip_grpc.runtime.process import Process, current_process, on_fork
+from gossip_grpc.process.runtime.green_threads import enable_gevent
+from gossip_grpc.process.runtime.process import Process, current_process, on_fork
 
 OnChange: TypeAlias = Callable[[str, Value | None], object]
 """A callback that receives a key and its new value, or None if the key was removed."""

@@ -22,11 +22,11 @@ from typing import Any, Generic, NoReturn, Self, TypeVar
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.common.platforms.waits import wait_for_item
 from gossip_grpc.errors import GossipError
-from gossip_grpc.platforms.waits import wait_for_item
-from gossip_grpc.runtime.fork_safety import use_threads
-from gossip_grpc.runtime.green_threads import create_queue
-from gossip_grpc.runtime.process import current_process
+from gossip_grpc.process.runtime.fork_safety import use_threads
+from gossip_grpc.process.runtime.green_threads import create_queue
+from gossip_grpc.process.runtime.process import current_process
 
 MAX_READ_AHEAD = 100
 """Maximum items that a worker buffers before a woken reader runs. The source already had them in memory."""

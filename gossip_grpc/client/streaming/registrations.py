@@ -25,7 +25,7 @@ from gossip_grpc.client.streaming.background_stream import (
     BaseBackgroundStream,
 )
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.runtime.process import current_process
+from gossip_grpc.process.runtime.process import current_process
 
 DRAIN_SECONDS = 5.0
 """Default seconds for clients to notice that an instance is draining."""

@@ -18,10 +18,10 @@ from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE, Pipeline
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd, OnResponse
-from gossip_grpc.runtime.fork_safety import release_grpc
-from gossip_grpc.runtime.green_threads import call_in_native_thread, is_grpc_blocking
-from gossip_grpc.runtime.process import current_process
-from gossip_grpc.security import Credentials, tls
+from gossip_grpc.process.runtime.fork_safety import release_grpc
+from gossip_grpc.process.runtime.green_threads import call_in_native_thread, is_grpc_blocking
+from gossip_grpc.process.runtime.process import current_process
+from gossip_grpc.process.security import Credentials, tls
 
 with suppress(ImportError):  # during gRPC's lazy import, a signal handler could see the module half loaded
     import_module(GRPC_CHANNEL_MODULE)

@@ -18,8 +18,8 @@ from gossip_grpc.client.transport.failover import PROBE_TIMEOUT, Target
 from gossip_grpc.client.transport.failures import FULL, Failure, Obstacle, unreachable_failure
 from gossip_grpc.client.transport.retries import FailureClass
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile
-from gossip_grpc.security.sources import check_token
+from gossip_grpc.process.security import Credentials, ReloadingCredentials, ReloadingValue, Source, TokenFile
+from gossip_grpc.process.security.sources import check_token
 
 CREDENTIALS_POLL_INTERVAL = 2.0
 """Seconds between checks for a changed key, certificate or token file. Each routine check of the monitor makes one."""

@@ -9,7 +9,7 @@ from typing import Any
 from gossip_grpc.client.transport.connections import check_addresses
 from gossip_grpc.common import parsing
 from gossip_grpc.errors import ConfigError, InvalidArgumentError
-from gossip_grpc.security import CertificateFiles, ClusterKeyFile
+from gossip_grpc.process.security import CertificateFiles, ClusterKeyFile
 
 
 def client_arguments() -> dict[str, Any]:

@@ -34,7 +34,7 @@ from gossip_grpc.errors import (
     SessionLostError,
     UnavailableError,
 )
-from gossip_grpc.security import tls
+from gossip_grpc.process.security import tls
 
 _UNRESOLVED = "the name cannot be resolved"
 NOT_SERVING = "the node is not serving: it is not ready yet, or is stopping"

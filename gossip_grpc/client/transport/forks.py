@@ -21,9 +21,9 @@ from weakref import WeakSet
 import grpc
 
 from gossip_grpc.client.calls import CancelToken
-from gossip_grpc.runtime.fork_safety import has_green_threads, is_fork_support_on
-from gossip_grpc.runtime.green_threads import create_queue
-from gossip_grpc.runtime.process import Process, current_process, on_fork
+from gossip_grpc.process.runtime.fork_safety import has_green_threads, is_fork_support_on
+from gossip_grpc.process.runtime.green_threads import create_queue
+from gossip_grpc.process.runtime.process import Process, current_process, on_fork
 
 FORK_WAIT_TIMEOUT = 0.25
 """Seconds for which a fork waits for each kind of thread. It then proceeds, since most children survive.

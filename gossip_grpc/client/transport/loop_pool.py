@@ -18,8 +18,8 @@ from gossip_grpc.client.transport.failures import Failure
 from gossip_grpc.client.transport.pipeline import AsyncPipeline
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd, OnResponse, PoolUnavailableError
 from gossip_grpc.common.responses import reading
-from gossip_grpc.runtime.green_threads import create_queue
-from gossip_grpc.security import Credentials, tls
+from gossip_grpc.process.runtime.green_threads import create_queue
+from gossip_grpc.process.security import Credentials, tls
 
 T = TypeVar("T")
 

@@ -28,7 +28,7 @@ from gossip_grpc.client.transport.failover import Target, Targets
 from gossip_grpc.client.transport.pool import ConnectionPool, PoolUnavailableError
 from gossip_grpc.client.transport.probes import check_health
 from gossip_grpc.client.transport.session_moves import CallGate
-from gossip_grpc.runtime.green_threads import create_queue
+from gossip_grpc.process.runtime.green_threads import create_queue
 
 OUTAGE_PROBE_INTERVAL = 0.25
 """Maximum seconds between rounds of health checks while the breaker is open."""

@@ -38,10 +38,10 @@ from google.rpc.status_pb2 import Status
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.common.backoff import Backoff
+from gossip_grpc.common.platforms.waits import wait_for_item
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
-from gossip_grpc.platforms.waits import wait_for_item
-from gossip_grpc.runtime.fork_safety import has_green_threads
-from gossip_grpc.runtime.green_threads import create_queue
+from gossip_grpc.process.runtime.fork_safety import has_green_threads
+from gossip_grpc.process.runtime.green_threads import create_queue
 
 MAX_PIPELINED_REQUEST_BYTES = 64 << 10
 """A larger request is sent as a unary RPC, because it would delay the other calls."""

@@ -33,8 +33,8 @@ from gossip_grpc.client.transport.retries import FailureClass
 from gossip_grpc.client.transport.stream_liveness import StreamLiveness
 from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import Reason
-from gossip_grpc.runtime.fork_safety import use_grpc
-from gossip_grpc.security import Credentials, tls
+from gossip_grpc.process.runtime.fork_safety import use_grpc
+from gossip_grpc.process.security import Credentials, tls
 
 T = TypeVar("T")
 
@@ -198,7 +198,7 @@ class ConnectionPool(ABC):
         interruptible = InterruptibleChannel(handle.channel)
         traced: Any = interruptible
         if connector.tracing:
-            from gossip_grpc.runtime.tracing import TracedChannel  # noqa: PLC0415  optional dependency
+            from gossip_grpc.process.runtime.tracing import TracedChannel  # noqa: PLC0415  optional dependency
 
             traced = TracedChannel(interruptible, target.address, is_async=interruptible.is_async)
         pipeline = self._create_pipeline(

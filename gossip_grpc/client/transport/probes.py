@@ -28,8 +28,8 @@ from gossip_grpc.common.responses import CLUSTER, is_empty
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRequest, ClusterServiceWatchNodeResponse
 from gossip_grpc.gen.gossip.v1.cluster_pb2_grpc import ClusterServiceStub
-from gossip_grpc.runtime.fork_safety import can_wait_in_grpc
-from gossip_grpc.runtime.standard_services import health_pb2
+from gossip_grpc.process.runtime.fork_safety import can_wait_in_grpc
+from gossip_grpc.process.runtime.standard_services import health_pb2
 
 if TYPE_CHECKING:
     from gossip_grpc.client.results import Status

@@ -27,7 +27,7 @@ from gossip_grpc.client.transport.connector import DialSettings
 from gossip_grpc.client.transport.failover import Targets
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OpenStream
 from gossip_grpc.client.transport.probes import fetch_status
-from gossip_grpc.runtime.green_threads import create_queue
+from gossip_grpc.process.runtime.green_threads import create_queue
 
 OVERLAP_PERIOD = 5.0
 """Seconds for which another node holds a registration before its old call ends, as in the clients of all languages.

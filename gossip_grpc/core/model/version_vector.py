@@ -18,7 +18,7 @@ covered, but are not part of `origins`, the hash or a digest. A listed origin's 
 **The hash** is the sum of one hash per origin, and is cached after its first use. A change subtracts the origin's old
 hash from the sum (`_invalidate_hash`), and the next call of `hash` adds the new one. The cost therefore depends on the
 number of changes, not of origins. It also lets a digest list only the recently changed origins, plus one hash for all
-others. A receiver with the same hash needs nothing more (wire/digests.py).
+others. A receiver with the same hash needs nothing more (node/wire/digests.py).
 """
 
 from __future__ import annotations

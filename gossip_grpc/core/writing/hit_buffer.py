@@ -25,7 +25,7 @@ FLUSH_INTERVAL = 0.2
 """The most seconds for which a hit stays in the buffer."""
 
 MAX_BUFFERED_KEYS = 5_000
-"""The most keys between two flushes. A disk always has this many sequences in reserve (storage/writer.py)."""
+"""The most keys between two flushes. A disk always has this many sequences in reserve (node/storage/writer.py)."""
 
 PERMANENT_KEY_COST = 10
 """A permanent counter counts as this many keys, because it is flushed as a record of its own."""

@@ -14,11 +14,11 @@ from django.core.signals import setting_changed
 
 from gossip_grpc.client import Client, Mirror
 from gossip_grpc.client.arguments import check_seconds, check_timeout
+from gossip_grpc.client.limiter.engine import check_outage_policy
 from gossip_grpc.common import parsing
 from gossip_grpc.errors import ConfigError, InvalidArgumentError
 from gossip_grpc.integrations import http_limits
-from gossip_grpc.limiter.engine import check_outage_policy
-from gossip_grpc.runtime.process import ProcessLocal
+from gossip_grpc.process.runtime.process import ProcessLocal
 
 DEFAULT_OPTIONS: dict[str, Any] = {
     "ADDRESS": None,

@@ -12,6 +12,9 @@ from functools import lru_cache
 
 from limits.limits import TIME_TYPES
 
+from gossip_grpc.client.limiter.backend import BackendSource
+from gossip_grpc.client.limiter.engine import LimiterEngine
+from gossip_grpc.client.limiter.limiter import make_rule
 from gossip_grpc.common.arguments import invalid_argument
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.errors import GossipError, Reason
@@ -23,9 +26,6 @@ from gossip_grpc.integrations.limits.keys import (
     parse_suffix,
     suffix_of,
 )
-from gossip_grpc.limiter.backend import BackendSource
-from gossip_grpc.limiter.engine import LimiterEngine
-from gossip_grpc.limiter.limiter import make_rule
 
 MAX_REMEMBERED_RULES = 1_000
 

@@ -10,11 +10,11 @@ from limits.storage import SlidingWindowCounterSupport, Storage
 from limits.storage.base import TimestampedSlidingWindow
 
 from gossip_grpc import GossipError
+from gossip_grpc.client.limiter.backend import BackendSource
+from gossip_grpc.client.limiter.host.backend import HostTableSource
+from gossip_grpc.client.limiter.host.settings import build_config
 from gossip_grpc.integrations.limits.counters import WindowCounters
 from gossip_grpc.integrations.limits.options import StorageOptions, configuration_errors
-from gossip_grpc.limiter.backend import BackendSource
-from gossip_grpc.limiter.host.backend import HostTableSource
-from gossip_grpc.limiter.host.settings import build_config
 
 __all__ = ["AsyncGossipStorage", "EmbeddedGossipStorage", "GossipStorage"]
 

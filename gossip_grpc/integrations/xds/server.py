@@ -21,9 +21,9 @@ from envoy_data_plane.envoy.service.discovery.v3 import DiscoveryRequest, Discov
 from envoy_data_plane.google import protobuf
 
 from gossip_grpc import AsyncClient, ConfigError
+from gossip_grpc.common.platforms.sockets import shut_down_accepted_connections
 from gossip_grpc.integrations.xds import resources
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
-from gossip_grpc.platforms.sockets import shut_down_accepted_connections
 
 ADS_SERVICE = "envoy.service.discovery.v3.AggregatedDiscoveryService"
 

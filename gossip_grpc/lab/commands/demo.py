@@ -15,8 +15,8 @@ import click
 
 from gossip_grpc.cli.base import Command, fail
 from gossip_grpc.cli.long_running import long_running
-from gossip_grpc.platforms.signals import HANGUP_SIGNALS, STOP_SIGNALS, add_loop_handler, remove_loop_handler
-from gossip_grpc.platforms.terminal import has_cursor_control
+from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, STOP_SIGNALS, add_loop_handler, remove_loop_handler
+from gossip_grpc.common.platforms.terminal import has_cursor_control
 
 if TYPE_CHECKING:
     from gossip_grpc.lab.demo.board import Board, StoryStep

@@ -10,7 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from gossip_grpc.cli.base import PROGRAM
-from gossip_grpc.platforms.children import quote_argument
+from gossip_grpc.common.platforms.children import quote_argument
 
 if TYPE_CHECKING:
     from gossip_grpc.lab.demo.checks import ExpectedData

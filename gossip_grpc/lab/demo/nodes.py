@@ -19,7 +19,7 @@ from types import TracebackType
 from typing import Self
 
 from gossip_grpc.client import AsyncClient
-from gossip_grpc.platforms import children
+from gossip_grpc.common.platforms import children
 
 __all__ = ["CALL_TIMEOUT", "START_TIMEOUT", "STOP_TIMEOUT", "NodeProcess", "NodeProcessError", "NodeProcesses"]
 

@@ -26,7 +26,7 @@ from gossip_grpc.lab.sim.carrier import SimulatedTransport
 from gossip_grpc.lab.sim.host import CONNECTION_COST, INPUT_COST, NO_DEADLINE, SimulatedHost
 from gossip_grpc.lab.sim.stats import KIND_COMPARE, KIND_FETCH, KIND_PROBE, KINDS, kind_of
 from gossip_grpc.lab.sim.trace import describe_message
-from gossip_grpc.peers.protocol import FETCH_TIMEOUT, FOREIGN_REASONS, Exchange, ProbeExchange, needs_commit
+from gossip_grpc.node.peers.protocol import FETCH_TIMEOUT, FOREIGN_REASONS, Exchange, ProbeExchange, needs_commit
 
 BLACKHOLE_TIMEOUT = LAN_TIMEOUTS.ack
 """Seconds for which calls keep using a blackholed connection."""

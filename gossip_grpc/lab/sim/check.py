@@ -13,6 +13,7 @@ from multiprocessing import active_children, get_context, parent_process
 from threading import Thread
 from time import process_time
 
+from gossip_grpc.common.platforms.signals import block_interrupts
 from gossip_grpc.lab.sim import faults
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.checkers import check_end, check_invariants
@@ -25,7 +26,6 @@ from gossip_grpc.lab.sim.monitor import WorldMonitor
 from gossip_grpc.lab.sim.schedule import Schedule, format_action, parse
 from gossip_grpc.lab.sim.sites.checks import CheckCounts
 from gossip_grpc.lab.sim.sites.generate import generate_sites
-from gossip_grpc.platforms.signals import block_interrupts
 
 WORKLOADS: dict[str, Callable[[int], str]] = {
     "general": generate,

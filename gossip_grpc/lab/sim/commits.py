@@ -1,4 +1,4 @@
-"""The commits of a simulated disk that lags or fails. It takes the place of storage/writer.py and peers/urgent.py.
+"""The commits of a simulated disk that lags or fails. It replaces node/storage/writer.py and node/peers/urgent.py.
 
 A host gets this model with its first `disk` action. Until then, its disk commits after every input, in no time.
 
@@ -21,10 +21,10 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.lab.sim.disk import SimulatedDisk
 from gossip_grpc.lab.sim.events import EventQueue
-from gossip_grpc.peers import urgent
-from gossip_grpc.peers.links import WriteFrames
-from gossip_grpc.peers.protocol import PeerProtocol
-from gossip_grpc.storage.writer import COMMIT_DELAY, DISK_WAIT_TIMEOUT, RETRY_INTERVAL, SEQUENCE_RESERVE
+from gossip_grpc.node.peers import urgent
+from gossip_grpc.node.peers.links import WriteFrames
+from gossip_grpc.node.peers.protocol import PeerProtocol
+from gossip_grpc.node.storage.writer import COMMIT_DELAY, DISK_WAIT_TIMEOUT, RETRY_INTERVAL, SEQUENCE_RESERVE
 
 OnCommit = Callable[[bool], object]
 """Called with whether the commit has succeeded."""

@@ -24,8 +24,8 @@ from gossip_grpc.lab.sim.carrier import SimulatedTransport
 from gossip_grpc.lab.sim.host import CONNECTION_COST, SimulatedHost
 from gossip_grpc.lab.sim.stats import KIND_HEARTBEAT, KIND_RUMOR, KINDS
 from gossip_grpc.lab.sim.trace import describe_frame
-from gossip_grpc.peers.links import Link, WriteFrames
-from gossip_grpc.wire import links as wire
+from gossip_grpc.node.peers.links import Link, WriteFrames
+from gossip_grpc.node.wire import links as wire
 
 CONNECT_TIMEOUT = 0.5
 """Seconds after which a connection attempt times out."""

@@ -47,13 +47,13 @@ from gossip_grpc.core.sync import inbound as inbound_module
 from gossip_grpc.core.sync import scheduler as rounds_module
 from gossip_grpc.core.sync.inbound import Inbound, InboundDelta
 from gossip_grpc.core.writing.writes import Writes
-from gossip_grpc.discovery import instances as instances_module
-from gossip_grpc.discovery.deadlines import Deadlines
 from gossip_grpc.lab.planting import Patch, apply_patches, patch_attribute
 from gossip_grpc.lab.sim import calls as calls_module
 from gossip_grpc.lab.sim.conditions import faults as condition_faults
 from gossip_grpc.lab.sim.copies import faults as copy_faults
 from gossip_grpc.lab.sim.host import SimulatedHost
+from gossip_grpc.node.discovery import instances as instances_module
+from gossip_grpc.node.discovery.deadlines import Deadlines
 
 
 @contextmanager

@@ -11,14 +11,14 @@ from contextlib import suppress
 from typing import NamedTuple, Protocol, TypeVar
 
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.discovery import instances, merge
-from gossip_grpc.discovery.local_instance import TTL_CLAIM, Health, InstanceClaim, LocalInstance
-from gossip_grpc.discovery.registrations import Registrations
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.schedule import Action
+from gossip_grpc.node.discovery import instances, merge
+from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, Health, InstanceClaim, LocalInstance
+from gossip_grpc.node.discovery.registrations import Registrations
 
 FAILOVER_GRACE = 30.0
 """The default of `Config.failover_grace`."""
@@ -120,7 +120,7 @@ class SimulatedRegistry:
         self._world.pump(self.host)
 
     def apply(self, action: Action) -> None:
-        """Execute a client's action, as `server/servicers/discovery.py` does.
+        """Execute a client's action, as `node/server/servicers/discovery.py` does.
 
         Raises:
             ProtocolError: the node rejects the action.

@@ -14,7 +14,7 @@ from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.lab.sim.stats import KIND_PROBE
-from gossip_grpc.wire import digests, links
+from gossip_grpc.node.wire import digests, links
 
 _MAX_NAMED_RECORDS = 6
 """Maximum number of records that are listed for one message. The rest are only counted."""

@@ -19,7 +19,7 @@ from gossip_grpc.core.model.records import Dot, Kind, Member, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.events import EventQueue
-from gossip_grpc.wire import digests
+from gossip_grpc.node.wire import digests
 
 __all__ = ["LATENCY", "TreeNetwork", "TreeResult", "digest_bytes", "ring_links", "simulate"]
 

@@ -38,8 +38,8 @@ from gossip_grpc.lab.sim.services import SimulatedServices
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats
 from gossip_grpc.lab.sim.trace import TraceRecorder
-from gossip_grpc.peers.links import Dial, DiscardChannels, MessageRejected, WriteFrames
-from gossip_grpc.peers.protocol import Exchange, Output
+from gossip_grpc.node.peers.links import Dial, DiscardChannels, MessageRejected, WriteFrames
+from gossip_grpc.node.peers.protocol import Exchange, Output
 
 if TYPE_CHECKING:
     from gossip_grpc.lab.sim.sites.links import SiteLinks

@@ -14,7 +14,7 @@ from typing import Any
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.records import Kind
-from gossip_grpc.storage import copies
+from gossip_grpc.node.storage import copies
 
 FOLDER = Path(__file__).parent
 

@@ -16,7 +16,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_grpc import AsyncClient
-from gossip_grpc.storage import files, schema
+from gossip_grpc.node.storage import files, schema
 from tests.compatibility.stored import FOLDER, WINDOW, read
 from tests.support.processes import NodeProcess, agree
 

@@ -21,9 +21,9 @@ from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.storage import copies, files, schema
-from gossip_grpc.storage.schema import ClockOffsets, Head, OriginTable
-from gossip_grpc.storage.writer import Storage
+from gossip_grpc.node.storage import copies, files, schema
+from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
+from gossip_grpc.node.storage.writer import Storage
 from tests.compatibility.stored import FOLDER, read, read_own_address
 from tests.core.crdt.world import World, content
 
@@ -145,7 +145,7 @@ def test_a_crash_in_a_migration_leaves_the_old_format(name: str, step: int, tmp_
     with contextlib.closing(sqlite3.connect(path / files.DATABASE)) as connection:
         before = list(connection.iterdump())
     crash = (
-        "import os, signal, sqlite3, sys; from gossip_grpc.storage import files, schema\n"
+        "import os, signal, sqlite3, sys; from gossip_grpc.node.storage import files, schema\n"
         "def killed(connection):\n"
         "    connection.execute('PRAGMA cache_size = 1')  # so that changes get into the file before the commit\n"
         "    step(connection)\n"

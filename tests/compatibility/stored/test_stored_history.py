@@ -14,8 +14,8 @@ from typing import Any
 import pytest
 
 from gossip_grpc import Config, Node
-from gossip_grpc.peers import driver
-from gossip_grpc.storage import copies
+from gossip_grpc.node.peers import driver
+from gossip_grpc.node.storage import copies
 from tests.compatibility.stored import FOLDER, read, read_own_address
 from tests.compatibility.stored.test_stored_data import extract_archive
 

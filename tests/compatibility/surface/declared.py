@@ -17,7 +17,9 @@ import yaml
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Config, GossipError, Node
 from gossip_grpc.cli.root import root
-from gossip_grpc.config.node_settings import (
+from gossip_grpc.errors import Reason
+from gossip_grpc.node.daemon.process import Exit
+from gossip_grpc.process.config.node_settings import (
     HANDLER_VARIABLES,
     LIMITER_VARIABLES,
     OTHER_VARIABLES,
@@ -26,9 +28,7 @@ from gossip_grpc.config.node_settings import (
     SETTINGS,
     defaults,
 )
-from gossip_grpc.config.rules import Choice
-from gossip_grpc.daemon.process import Exit
-from gossip_grpc.errors import Reason
+from gossip_grpc.process.config.rules import Choice
 
 MODULES: dict[str, list[str]] = {
     "gossip_grpc": [],

@@ -25,7 +25,7 @@ from gossip_grpc import BlockingNode, Config
 from gossip_grpc.cli.base import INTERRUPTED
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.sites.report import SiteStatus
-from gossip_grpc.server.diagnostics import vitals
+from gossip_grpc.node.server.diagnostics import vitals
 from tests.support.settling import is_settled
 
 WAIT_TIMEOUT = 180.0

@@ -7,7 +7,7 @@ from gossip_grpc.core.node.lifecycle import MAX_RECENT_GENERATIONS
 from gossip_grpc.core.replica.compatibility import list_earlier_generations, release_of
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
-from gossip_grpc.server.diagnostics.conditions import list_condition_problems, list_voter_advice
+from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems, list_voter_advice
 from gossip_grpc.version import __version__
 from tests.core.conditions.scenarios import (
     DISKS,

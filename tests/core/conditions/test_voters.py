@@ -13,7 +13,7 @@ from gossip_grpc.core.model.promise import Promise, SiteVoters, VoteRequest
 from gossip_grpc.errors import Reason
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
 from gossip_grpc.lab.sim.schedule import parse
-from gossip_grpc.server.diagnostics.conditions import list_condition_problems
+from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems
 from tests.core.conditions.scenarios import (
     DISKS,
     STRICT,

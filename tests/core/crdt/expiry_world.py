@@ -22,7 +22,7 @@ from gossip_grpc.core.replica.digests import Chunk, Delta
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import InboundDelta
 from gossip_grpc.core.writing.writes import Writes
-from gossip_grpc.wire import digests
+from gossip_grpc.node.wire import digests
 from tests.core.crdt.world import RETENTION, SKEW, World
 
 COUNTERS = ("c1", "c1", "c2")

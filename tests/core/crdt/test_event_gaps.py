@@ -13,7 +13,7 @@ from gossip_grpc.core.model.changes import OriginState
 from gossip_grpc.core.model.records import Event, Kind, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.store import Store
-from gossip_grpc.wire.digests import decode_delta, encode_delta
+from gossip_grpc.node.wire.digests import decode_delta, encode_delta
 from tests.core.crdt.test_events import event, kept
 from tests.support.samples import A, B, C
 

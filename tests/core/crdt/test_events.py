@@ -16,7 +16,7 @@ from gossip_grpc.core.model.records import Event, Kind, Origin, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
-from gossip_grpc.wire.digests import decode_delta
+from gossip_grpc.node.wire.digests import decode_delta
 from tests.core.replica.test_store import pull
 from tests.support.samples import A, B, C, new_engine
 

@@ -11,7 +11,7 @@ from gossip_grpc.core.model.records import Kind, Window
 from gossip_grpc.core.replica.garbage import CLEANUP_BATCH_SIZE
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, RemoteError
-from gossip_grpc.wire.records import decode_records, encode_records
+from gossip_grpc.node.wire.records import decode_records, encode_records
 from tests.core.crdt.shadow import Shadow
 from tests.core.test_short_lived import DAY, MINUTE_MS, UNIX, held, start, sync
 from tests.support.samples import A, B, C

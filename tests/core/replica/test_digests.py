@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Comparison, Digest, Strategy, compare_digests
-from gossip_grpc.wire.records import split_by_slot
+from gossip_grpc.node.wire.records import split_by_slot
 from tests.support import samples
 from tests.support.samples import A, B, addition, register
 

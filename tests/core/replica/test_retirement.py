@@ -12,7 +12,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.inbound import InboundDelta
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.lab.sim.disk import SimulatedDisk
-from gossip_grpc.wire.digests import decode_delta, encode_delta
+from gossip_grpc.node.wire.digests import decode_delta, encode_delta
 
 WORKER = Origin("worker", 5)
 

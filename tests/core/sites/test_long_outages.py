@@ -8,7 +8,7 @@ import pytest
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.settings import EngineSettings
-from gossip_grpc.wire.digests import decode_delta, encode_delta
+from gossip_grpc.node.wire.digests import decode_delta, encode_delta
 from tests.core.sites.worlds import BRANCHES, SiteWorld
 
 

@@ -25,8 +25,6 @@ from rich.console import Console
 
 from gossip_grpc.client import Entry, GossipCounters, KeyNotFoundError, Origin, Status
 from gossip_grpc.client.results import Dot, Session
-from gossip_grpc.config import Config
-from gossip_grpc.embedding.node import Node
 from gossip_grpc.errors import UnavailableError
 from gossip_grpc.lab.commands import demo, demo_suggestions
 from gossip_grpc.lab.commands.demo_live import LiveView
@@ -37,6 +35,8 @@ from gossip_grpc.lab.demo.checks import ExpectedData, ObservedData
 from gossip_grpc.lab.demo.nodes import NodeProcessError, NodeProcesses
 from gossip_grpc.lab.demo.services import ListedService, ServiceList
 from gossip_grpc.lab.demo.story import DemoClient, Story
+from gossip_grpc.node.embedding.node import Node
+from gossip_grpc.process.config import Config
 from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE
 

@@ -4,9 +4,9 @@ import pytest
 
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica import deltas
-from gossip_grpc.discovery.instances import HEALTHY, iter_instances
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.node.discovery.instances import HEALTHY, iter_instances
 
 RETURNS_AT, ENDS_AT = 800, 850
 

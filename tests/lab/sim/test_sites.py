@@ -4,13 +4,13 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc.config.node_settings import PROFILES
 from gossip_grpc.core.crdt.events import EventBuffer
 from gossip_grpc.core.writing import writes
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.check import run, run_seed
 from gossip_grpc.lab.sim.schedule import PROFILE_DEFAULTS, ScheduleError, format, parse  # noqa: A004
 from gossip_grpc.lab.sim.sites.generate import generate_sites
+from gossip_grpc.process.config.node_settings import PROFILES
 
 UNAWARE = "interval=2s pause=8s"
 """The profile `lan` with the timing of `wan`: a node that knows nothing of sites, as in 0.6.0."""

@@ -27,8 +27,8 @@ from gossip_grpc.client.operations.instance_lists import (
 from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
-from gossip_grpc.runtime.process import ProcessLocal
-from gossip_grpc.security.tls import Options
+from gossip_grpc.process.runtime.process import ProcessLocal
+from gossip_grpc.process.security.tls import Options
 
 STANDBY_PERIOD = 15.0
 """Seconds for which an instance that has vanished with its node may still be called. Its address may then be reused."""

@@ -18,7 +18,7 @@ from gossip_grpc.client.streaming.balancing.blocking_waits import BlockingWaits,
 from gossip_grpc.client.streaming.balancing.requests import BlockingRequests, Requests
 from gossip_grpc.client.streaming.balancing.retried_writes import ReplayPacer
 from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE
-from gossip_grpc.runtime.process import current_process
+from gossip_grpc.process.runtime.process import current_process
 
 
 class BlockingMethod:

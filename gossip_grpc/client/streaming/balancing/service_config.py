@@ -11,7 +11,7 @@ from typing import Any
 import grpc
 
 from gossip_grpc.client.logs import client_log
-from gossip_grpc.security.tls import Options
+from gossip_grpc.process.security.tls import Options
 
 DEFAULT_RETRY_BUFFER_BYTES = 256 * 1024
 """gRPC's default for the size of the streamed requests that a call keeps for another attempt."""

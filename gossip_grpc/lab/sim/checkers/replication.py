@@ -21,7 +21,6 @@ from gossip_grpc.core.model.records import (
     lifetime_of,
 )
 from gossip_grpc.core.replica.digests import Digest
-from gossip_grpc.discovery import instances
 from gossip_grpc.lab.sim.checkers.counter_bounds import (
     classify_deleted,
 )
@@ -29,6 +28,7 @@ from gossip_grpc.lab.sim.checkers.records import Slot, format_record, is_purged,
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth, quiet_seconds
 from gossip_grpc.lab.sim.expiry import is_tombstoned
 from gossip_grpc.lab.sim.world import PRELOAD_PREFIX, World
+from gossip_grpc.node.discovery import instances
 
 MAX_MESSAGE = 4 << 20
 

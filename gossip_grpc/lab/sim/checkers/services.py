@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gossip_grpc.discovery import instances
-from gossip_grpc.discovery.registrations import DEREGISTERED_TTL, RECONNECT_GRACE_PERIOD
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth, quiet_seconds
 from gossip_grpc.lab.sim.services import FAILOVER_GRACE, ServiceEvent, SimulatedRegistry
 from gossip_grpc.lab.sim.world import World
+from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.registrations import DEREGISTERED_TTL, RECONNECT_GRACE_PERIOD
 
 SERVICE_GRACE = FAILOVER_GRACE + RECONNECT_GRACE_PERIOD + 20.0
 """Seconds after the last fault within which nodes must have detected it, and all grace periods must have ended."""

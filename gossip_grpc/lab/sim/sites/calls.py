@@ -1,4 +1,4 @@
-"""Carries calls over the TCP model. As in peers/channels.py, all calls to an address share one connection."""
+"""Carries calls over the TCP model. As in node/peers/channels.py, all calls to an address share one connection."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ from gossip_grpc.lab.sim.calls import Flight, Responses, SimulatedCalls
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp, Socket
 from gossip_grpc.lab.sim.stats import KIND_COMPARE, KINDS
-from gossip_grpc.peers.channels import DISCONNECTED_IDLE_TIMEOUT, IDLE_TIMEOUT, OPTIONS
+from gossip_grpc.node.peers.channels import DISCONNECTED_IDLE_TIMEOUT, IDLE_TIMEOUT, OPTIONS
 
 CALL_HEADER_BYTES = 60
 """The compressed headers of a request, or the headers and trailers of a response."""

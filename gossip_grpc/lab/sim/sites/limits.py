@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from gossip_grpc.core.model.timeouts import PeerTimeouts
-from gossip_grpc.peers import channels, streams
+from gossip_grpc.node.peers import channels, streams
 
 
 class TransportLimits(NamedTuple):
@@ -31,7 +31,7 @@ class TransportLimits(NamedTuple):
 
 
 def dialling_limits(timeouts: PeerTimeouts) -> TransportLimits:
-    """The limits of the end that dials, as in peers/channels.py."""
+    """The limits of the end that dials, as in node/peers/channels.py."""
     window = dict(channels.FIXED_WINDOW)["grpc.http2.lookahead_bytes"]
     return TransportLimits(
         timeouts.connect,
@@ -45,7 +45,7 @@ def dialling_limits(timeouts: PeerTimeouts) -> TransportLimits:
 
 
 def accepting_limits(timeouts: PeerTimeouts) -> TransportLimits:
-    """The limits of the end that accepts, as in server/transport/listeners.py."""
+    """The limits of the end that accepts, as in node/server/transport/listeners.py."""
     return dialling_limits(timeouts)._replace(
         ack_timeout=timeouts.accepted_ack,
         ping_timeout=timeouts.accepted_ack,

@@ -1,4 +1,4 @@
-"""Carries links and host probes over the TCP model, with the send queue of peers/streams.py."""
+"""Carries links and host probes over the TCP model, with the send queue of node/peers/streams.py."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp, Socket
 from gossip_grpc.lab.sim.stats import KINDS
 from gossip_grpc.lab.sim.trace import describe_frame
-from gossip_grpc.peers.links import Link, WriteFrames
-from gossip_grpc.peers.streams import MAX_BATCH_BYTES
+from gossip_grpc.node.peers.links import Link, WriteFrames
+from gossip_grpc.node.peers.streams import MAX_BATCH_BYTES
 
 
 @dataclass(eq=False, slots=True)

@@ -1,5 +1,0 @@
-"""Node configuration: the settings, the rules that validate them, and loading from flags, environment and TOML."""
-
-from gossip_grpc.config.node_settings import Config, load
-
-__all__ = ["Config", "load"]

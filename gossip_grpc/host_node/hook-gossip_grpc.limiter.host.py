@@ -1,3 +1,0 @@
-"""Declares the host table's node to PyInstaller."""  # noqa: N999  PyInstaller chooses the name
-
-hiddenimports = ["gossip_grpc.host_node.__main__"]

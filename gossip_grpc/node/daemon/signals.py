@@ -1,0 +1,45 @@
+"""Captures signals from the very start of the process, which is why this module imports almost nothing."""
+
+from __future__ import annotations
+
+import signal
+from functools import cache
+from typing import TYPE_CHECKING
+
+from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, STOP_SIGNALS, USER_SIGNALS, add_loop_handler
+
+if TYPE_CHECKING:
+    import asyncio
+    from collections.abc import Callable
+    from types import FrameType
+
+
+class Signals:
+    """Buffers SIGTERM, SIGINT, SIGHUP, SIGUSR1 and SIGUSR2 until an event loop handles them.
+
+    The kernel discards signals for PID 1 of a container unless it has a handler. Ignored signals stay ignored: SIGHUP
+    under nohup, and SIGINT in a script's background jobs.
+    """
+
+    def __init__(self) -> None:
+        numbers = (*STOP_SIGNALS, *HANGUP_SIGNALS, *USER_SIGNALS)
+        self._numbers = [number for number in numbers if signal.getsignal(number) is not signal.SIG_IGN]
+        self._early: list[int] = []
+        for number in self._numbers:
+            signal.signal(number, self._buffer_signal)
+
+    def _buffer_signal(self, number: int, _: FrameType | None) -> None:
+        self._early.append(number)
+
+    def hand_over(self, loop: asyncio.AbstractEventLoop, handler: Callable[[signal.Signals], None]) -> None:
+        """Install `handler` in the event loop, and call it for the buffered signals."""
+        for number in self._numbers:
+            add_loop_handler(loop, number, handler)
+        for early in self._early:
+            handler(signal.Signals(early))
+
+
+@cache
+def capture_signals() -> Signals:
+    """Start buffering signals on the first call, and return the process's single `Signals`."""
+    return Signals()

@@ -1,0 +1,383 @@
+"""Encodes service instances as records in the store, and reads them back.
+
+An instance is a node-bound register, written by the node where it is registered. It is therefore hidden everywhere once
+that node is dead, and removed once the node has left. Its key contains the service, address, port and node, so an
+instance has one record for each node at which it is registered, and `merge.py` decides between them.
+
+The same address can name different machines: a private one at two branches behind NAT, or a loopback address on two
+hosts. Such records are *foreign* to each other. A node never removes a foreign record, and lists one only if it has no
+other.
+
+The store keeps its keys sorted, so a lookup reads only the keys of one service and needs no separate index.
+"""
+
+from __future__ import annotations
+
+import re
+import time
+from collections.abc import Callable, Iterable, Iterator
+from functools import lru_cache
+from ipaddress import ip_address
+from itertools import groupby
+from typing import cast
+
+from google.protobuf.message import DecodeError
+from xxhash import xxh3_64_intdigest
+
+from gossip_grpc.common.instance_lists import is_unverified_text
+from gossip_grpc.core.crdt.leases import lease_of
+from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.errors import LocalError
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.node.discovery import merge
+from gossip_grpc.node.discovery.merge import TTL_HOLDER, NodeRecord, merge_records
+from gossip_grpc.process.config.addresses import Address
+
+PREFIX = f"{RESERVED_PREFIX}service/"
+
+MAX_RESPONSE_INSTANCES = 10_000
+"""Instances in one response."""
+
+MAX_RESPONSE_BYTES = 2 << 20
+
+MAX_TAGS = 32
+
+MAX_ZONE_LENGTH = 128
+
+DECODE_CACHE_MIN_SIZE, DECODE_CACHE_TTL = 10_000, 300.0
+"""The decode cache never evicts below this size, and keeps unused entries for at least this many seconds."""
+
+HEALTHY = discovery_pb2.INSTANCE_HEALTH_HEALTHY
+UNHEALTHY = discovery_pb2.INSTANCE_HEALTH_UNHEALTHY
+DRAINING = discovery_pb2.INSTANCE_HEALTH_DRAINING
+_HEALTHS = (HEALTHY, UNHEALTHY, DRAINING)
+
+UNVERIFIED = discovery_pb2.INSTANCE_CAUSE_UNVERIFIED
+
+MAX_CAUSE_LENGTH = 500
+"""Characters in the reason why an instance is unhealthy."""
+
+_STORED_FIELDS = [field.name for field in discovery_pb2.Instance.DESCRIPTOR.fields if field.name.startswith("stored_")]
+
+_AFTER_NODES = "~"
+"""Sorts after every node ID."""
+
+_HOLDER_MARK = "!"
+"""Is in no node ID."""
+
+_LABEL = re.compile(r"[a-z0-9]([a-z0-9-]{0,61}[a-z0-9])?")
+_TAG = re.compile(r"[A-Za-z0-9._:/@+=][A-Za-z0-9._:/@+=-]{0,127}")
+
+
+def check_service(name: str, field: str = "service") -> str:
+    """Return a service name, or raise LocalError unless it is a DNS label."""
+    if _LABEL.fullmatch(name) is None:
+        raise LocalError(
+            f"{field} is {name[:80]!r}; expected 1 to 63 characters of a-z, 0-9 and -, with no - at either end",
+            field=field,
+        )
+    return name
+
+
+def check_tags(tags: Iterable[str], field: str = "tags") -> list[str]:
+    """Validate and deduplicate tags. Valid tags are safe in shells, DNS and configuration files, and are not options.
+
+    Raises:
+        LocalError: there are too many tags, or one is invalid.
+    """
+    found = list(dict.fromkeys(tags))
+    if len(found) > MAX_TAGS:
+        raise LocalError(f"{field} has {len(found)} tags; at most {MAX_TAGS} are allowed", field=field)
+    for index, tag in enumerate(found):
+        if _TAG.fullmatch(tag) is None:
+            path = f"{field}[{index}]"
+            raise LocalError(
+                f"{path} is {tag[:150]!r}; expected 1 to 128 characters of A-Za-z0-9._:/@+=-, not starting with -",
+                field=path,
+            )
+    return found
+
+
+def check_address(text: str, field: str = "address") -> str:
+    """Return an IP address in canonical form. Like tags, it is safe in shells and configuration files.
+
+    Raises:
+        LocalError: the text is not an IP address, or other hosts cannot connect to it.
+    """
+    try:
+        found = ip_address(text)
+    except ValueError:
+        found = None
+    # A scope ID after % may contain any text, and only link-local addresses need one.
+    if found is None or "%" in text or found.is_unspecified or found.is_multicast or found.is_link_local:
+        raise LocalError(f"{field} is {text[:80]!r}; expected the instance's routable IP address", field=field)
+    return str(found)
+
+
+def check_port(port: int, field: str = "port") -> int:
+    """Return a port, or raise LocalError unless it is 1 to 65535."""
+    if not 0 < port < 2**16:
+        raise LocalError(f"{field} is {port}; expected the instance's port, 1 to 65535", field=field)
+    return port
+
+
+def check_zone(zone: str, field: str = "zone") -> str:
+    """Return a zone, or raise LocalError unless a node could have it."""
+    if len(zone) > MAX_ZONE_LENGTH or not zone.isprintable():
+        raise LocalError(
+            f"{field} is {zone[:80]!r}; expected up to {MAX_ZONE_LENGTH} printable characters", field=field
+        )
+    return zone
+
+
+def prefix_of(service: str) -> str:
+    """Return the key prefix of a service, or of all services if the name is empty."""
+    return f"{PREFIX}{service}/" if service else PREFIX
+
+
+def key_of(instance: discovery_pb2.Instance, node_id: str) -> str:
+    return f"{prefix_of(instance.service)}{instance.address}/{instance.port}/{node_id}"
+
+
+def key_of_holder(key: str, holder_id: int) -> str:
+    """Return the key that marks a holder as deregistered. It is among the instance's keys, so its nodes notice it."""
+    return f"{_without_node(key)}/{_HOLDER_MARK}{holder_id:016x}"
+
+
+def encode_instance(instance: discovery_pb2.Instance) -> bytes:
+    """Serialize an instance deterministically, so that an unchanged one is not written again."""
+    return instance.SerializeToString(deterministic=True)
+
+
+def stored_instance(record: Record) -> discovery_pb2.Instance:
+    """Decode a valid record, including the `stored_` fields that its node needs after a restart."""
+    return discovery_pb2.Instance.FromString(cast("bytes", lease_of(record).value))
+
+
+def can_fail_over(store: Store, record: Record) -> bool:
+    """Whether a record is a valid instance whose holders may outlive its node."""
+    if instance_of(store, record) is None:
+        return False
+    stored = stored_instance(record)
+    return not (stored.stored_is_local or stored.stored_is_in_process)
+
+
+def describe_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
+    """Return the valid ones of an instance's records that are not foreign, in the form that `merge.py` takes."""
+    return _describe_valid_records(store, (record for record in records if not is_foreign(store, record)))
+
+
+def is_foreign(store: Store, record: Record) -> bool:
+    """Whether the address in another node's record may name a different machine there than at this node."""
+    names = record.origin.node_id, store.origin.node_id
+    if names[0] == names[1] or (instance := instance_of(store, record)) is None:
+        return False
+    (is_loopback, is_global), members = _classify_address(instance.address), store.members()
+    if is_loopback:
+        hosts = [member_of(members[name]).peer_address.rpartition(":")[0] for name in names if name in members]
+        return len({"" if Address(host.strip("[]"), 0).is_loopback else host for host in hosts}) > 1
+    return not (store.leases.shares_network(names[0]) or is_global)
+
+
+@lru_cache(maxsize=1024)
+def _classify_address(text: str) -> tuple[bool, bool]:
+    """Whether an address is a loopback one, and whether it is global. A failover asks several times for each."""
+    return (address := ip_address(text)).is_loopback, address.is_global
+
+
+def takes_over(store: Store, new: Record, lost: Record) -> bool:
+    """Whether a new record of an instance ends the grace period of its record at a lost node."""
+    if f"/{_HOLDER_MARK}" in new.slot or is_foreign(store, new) != is_foreign(store, lost):
+        return False
+    pair = describe_records(store, [new, lost])
+    if len(pair) < 2:
+        return True
+    # A restored record is no new registration, although its node may have written it after the holder's move.
+    return not stored_instance(new).stored_is_unattended and merge.takes_over(*pair) and not merge.defers_to(*pair)
+
+
+def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
+    return [
+        NodeRecord(
+            record,
+            holders=_holders_of(stored := stored_instance(record)),
+            is_draining=stored.health == DRAINING,
+            is_checked=stored.stored_is_checked,
+            is_attended=not stored.stored_is_unattended and record.origin.node_id not in store.leases.down,
+            is_healthy=stored.health == HEALTHY,
+            is_unverified=stored.health == UNHEALTHY and stored.cause_code == UNVERIFIED,
+        )
+        for record in records
+        if instance_of(store, record) is not None
+    ]
+
+
+def _holders_of(stored: discovery_pb2.Instance) -> frozenset[int]:
+    """Nodes up to 0.6.0 list no holders, but a TTL shows one."""
+    return frozenset(stored.stored_holders or ([TTL_HOLDER] if stored.HasField("ttl") else []))
+
+
+def find_visible_records(store: Store, key: str) -> list[NodeRecord]:
+    """Return the visible records that all nodes have of the instance with this key."""
+    return describe_records(store, _get_records(store, store.registers.keys.after(f"{_without_node(key)}/")))
+
+
+def find_listing_nodes(store: Store, key: str) -> list[str]:
+    """Return the nodes that have a visible record of the instance with this key, including foreign records."""
+    records = _get_records(store, store.registers.keys.after(f"{_without_node(key)}/"))
+    return [record.origin.node_id for record in records if instance_of(store, record) is not None]
+
+
+def instance_at(store: Store, key: str) -> discovery_pb2.Instance | None:
+    """Return the visible instance under a key, or None. The result is shared and must not be modified."""
+    record = store.registers.get(key)
+    return None if record is None else instance_of(store, record)
+
+
+def instance_of(store: Store, record: Record) -> discovery_pb2.Instance | None:
+    """Return a record's instance, visible or not, or None if it is invalid. The result must not be modified."""
+    if not record.is_lease:
+        return None
+    name = record.origin.node_id
+    member = store.members().get(name)
+    zone = "" if member is None else member_of(member).zone
+    return _decode_cache[record.slot, lease_of(record).value, name, zone]
+
+
+_CacheKey = tuple[str, str | bytes, str, str]
+
+
+class _DecodeCache(dict[_CacheKey, discovery_pb2.Instance | None]):
+    """Recently decoded instances. Evicts by age, because a listing larger than a fixed-size cache would always miss."""
+
+    def __init__(self) -> None:
+        self._older: dict[_CacheKey, discovery_pb2.Instance | None] = {}
+        self._until = 0.0
+
+    def __missing__(self, coded: _CacheKey) -> discovery_pb2.Instance | None:
+        if len(self) > DECODE_CACHE_MIN_SIZE and time.monotonic() > self._until:
+            self._older, self._until = self.copy(), time.monotonic() + DECODE_CACHE_TTL
+            self.clear()
+        found = self[coded] = self._older.get(coded) or _decode_instance(*coded)
+        return found
+
+
+_decode_cache = _DecodeCache()
+
+
+def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> discovery_pb2.Instance | None:
+    """Decode and validate a value, or return None. Peers replicate values without validating them."""
+    if isinstance(value, str):
+        return None
+    try:
+        instance = discovery_pb2.Instance.FromString(value)
+        check_service(instance.service)
+        check_port(instance.port)
+        check_zone(instance.zone)
+        if instance.tags != check_tags(instance.tags) or instance.address != check_address(instance.address):
+            return None
+        if (
+            instance.health not in _HEALTHS
+            or not instance.cause.isprintable()
+            or len(instance.cause) > MAX_CAUSE_LENGTH
+        ):
+            return None
+    except (DecodeError, LocalError):
+        return None
+    if key != key_of(instance, node_id):
+        return None
+    for name in _STORED_FIELDS:
+        instance.ClearField(name)  # type: ignore[arg-type]  # the names come from the schema
+    instance.node_id, instance.zone = node_id, instance.zone or zone
+    is_unverified = instance.cause_code == UNVERIFIED or is_unverified_text(instance.cause)
+    instance.ClearField("cause_code")  # after a rollback, a node keeps the code that it does not know
+    if is_unverified and instance.health == UNHEALTHY:
+        instance.cause_code = UNVERIFIED
+    return instance
+
+
+def iter_instances(
+    store: Store, service: str = "", last: str | None = None
+) -> Iterator[tuple[str, discovery_pb2.Instance]]:
+    """Yield the instances of a service, or of all services, in key order after the cursor `last`.
+
+    Each instance appears once, with the cursor that follows it. Instances must not be modified.
+    """
+    return _iter_merged(store, prefix_of(service), last)
+
+
+def name_of(key: str) -> str:
+    """Return the cursor of a key's instance, which identifies the instance at every node."""
+    return f"{_without_node(key)}/{_AFTER_NODES}"
+
+
+def find_by_name(store: Store, name: str) -> discovery_pb2.Instance | None:
+    """Return the instance with a name from `name_of`, or None. The result must not be modified."""
+    return dict(_iter_merged(store, name.removesuffix(_AFTER_NODES), None)).get(name)
+
+
+def _iter_merged(store: Store, prefix: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
+    for name, keys in groupby(store.registers.keys.after(prefix, last), key=_without_node):
+        records = _get_records(store, keys)
+        if len(records) > 1 and (valid := describe_records(store, records) or _describe_valid_records(store, records)):
+            records = [merge_records(valid).record]
+        if records and (instance := instance_of(store, records[0])) is not None:
+            yield f"{name}/{_AFTER_NODES}", instance
+
+
+def _get_records(store: Store, keys: Iterable[str]) -> list[Record]:
+    return [record for key in keys if (record := store.registers.get(key)) is not None]
+
+
+def _without_node(key: str) -> str:
+    return key.rpartition("/")[0]
+
+
+def select_instances(
+    store: Store,
+    service: str,
+    tags: Iterable[str],
+    *,
+    distance: Callable[[str], float],
+    salt: int,
+    include_unhealthy: bool = False,
+) -> list[discovery_pb2.Instance]:
+    """Return the instances that have all of these tags, nearest first. They must not be modified.
+
+    Args:
+        service: the service name; empty for all services.
+        salt: determines the order of equally near instances.
+    """
+    wanted = frozenset(tags)
+    found = (
+        (name, instance)
+        for name, instance in iter_instances(store, service)
+        if is_selected(instance, wanted, include_unhealthy=include_unhealthy)
+    )
+    return sort_nearest_first(found, distance, salt)
+
+
+def is_selected(instance: discovery_pb2.Instance, tags: frozenset[str], *, include_unhealthy: bool) -> bool:
+    """Whether a lookup with these tags returns an instance."""
+    return (include_unhealthy or instance.health == HEALTHY) and (not tags or tags.issubset(instance.tags))
+
+
+def sort_nearest_first(
+    named: Iterable[tuple[str, discovery_pb2.Instance]], distance: Callable[[str], float], salt: int
+) -> list[discovery_pb2.Instance]:
+    """Sort instances by the distance of their zones. `salt` determines the order of equally near ones."""
+    ordered = sorted(named, key=lambda pair: (distance(pair[1].zone), xxh3_64_intdigest(pair[0].encode(), salt)))
+    return [instance for _, instance in ordered]
+
+
+def truncate_to_response(found: list[discovery_pb2.Instance]) -> list[discovery_pb2.Instance]:
+    """Return the leading instances that fit into one response."""
+    size = 0
+    for index, instance in enumerate(found[:MAX_RESPONSE_INSTANCES]):
+        size += instance.ByteSize() + 4
+        if size > MAX_RESPONSE_BYTES:
+            return found[:index]
+    return found[:MAX_RESPONSE_INSTANCES]

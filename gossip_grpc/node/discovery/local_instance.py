@@ -1,0 +1,153 @@
+"""One service instance at one node: the claims of its holders, and its health. It knows no store and no time."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+from enum import Enum, auto
+from typing import TYPE_CHECKING, NamedTuple, cast
+
+from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.node.discovery import instances, merge
+
+if TYPE_CHECKING:
+    from gossip_grpc.node.discovery.checks import CheckPlan
+
+TTL_CLAIM, RECONNECT_CLAIM = "time to live", "reconnect"
+"""Holders that are not calls: an instance's TTL, and the grace period in which its client reconnects."""
+
+TIMED_CLAIMS = TTL_CLAIM, RECONNECT_CLAIM
+
+
+class InstanceClaim(NamedTuple):
+    """One holder's definition of an instance.
+
+    Attributes:
+        instance: the instance to register. Its health field only says whether it is draining.
+        check: the health check; None for no check.
+        check_spec: the check as the holder specified it, compared to detect a changed check.
+        caller: the holder's name, or else its connection; empty if neither is known.
+        holder_ids: the holders for which the claim stands in the instance's record.
+        is_in_process: whether the holder is part of the node's process.
+        is_unique: whether no later registration has the same holder, so that a deregistration is final for it.
+    """
+
+    instance: discovery_pb2.Instance
+    check: CheckPlan | None
+    check_spec: object
+    caller: str = ""
+    holder_ids: frozenset[int] = frozenset([merge.UNNAMED_HOLDER])
+    is_in_process: bool = True
+    is_unique: bool = False
+
+    @property
+    def is_draining(self) -> bool:
+        """Whether the holder accepts no new requests."""
+        return self.instance.health == instances.DRAINING
+
+
+class Phase(Enum):
+    """Where an instance is in its life at one node. `registrations.py` has the transitions."""
+
+    HELD = auto()
+    """A holder has registered the instance since the node started."""
+    RESTORED = auto()
+    """The instance is from the node's disk, and waits for the calls that held it."""
+    ENDED = auto()
+    ADDRESS_LOST = auto()
+    """Ended, because the machine no longer has the instance's address. Its holders should register again."""
+
+
+class Health(NamedTuple):
+    """The verdict of an instance's health check."""
+
+    is_healthy: bool = False
+    cause: str = ""
+    cause_code: discovery_pb2.InstanceCause.ValueType = discovery_pb2.INSTANCE_CAUSE_UNSPECIFIED
+
+
+HEALTHY = Health(is_healthy=True)
+AWAITING_CHECK = Health(cause=UNCHECKED, cause_code=instances.UNVERIFIED)
+AWAITING_HOLDER = Health(cause=UNCONFIRMED, cause_code=instances.UNVERIFIED)
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class ActiveCheck:
+    """A health check that should be running. It is replaced whenever the check must start over."""
+
+    plan: CheckPlan
+    spec: object
+
+
+class LocalInstance:
+    """One instance that is registered at this node.
+
+    Attributes:
+        instance: the merged definition of all holders.
+        claims: the claim of each holder, oldest first. The instance is deregistered with the last one.
+        first_caller: the non-draining client that has held the instance longest with a call; empty if there is none.
+        is_local: whether its address belonged to this machine when it was registered.
+        is_checked: whether it has a check, or had one before the node restarted.
+        is_yielding: whether another node has taken over a claim.
+        claimed_clock: the value of the node's clock at the last registration or renewal.
+    """
+
+    def __init__(self, key: str, instance: discovery_pb2.Instance, health: Health, *, is_local: bool) -> None:
+        self.key = key
+        self.instance = instance
+        self.phase = Phase.HELD
+        self.claims: dict[object, InstanceClaim] = {}
+        self.health = health
+        self.check: ActiveCheck | None = None
+        self.first_caller = ""
+        self.is_local = is_local
+        self.is_checked = self.is_yielding = False
+        self.claimed_clock = 0
+
+    @property
+    def is_deregistered(self) -> bool:
+        """Whether the instance has ended at this node. A new registration creates a new object."""
+        return self.phase in (Phase.ENDED, Phase.ADDRESS_LOST)
+
+    def current_instance(self) -> discovery_pb2.Instance:
+        """Return the instance to replicate, with its current health."""
+        current = discovery_pb2.Instance()
+        current.CopyFrom(self.instance)
+        if current.health != instances.DRAINING:
+            current.health = instances.HEALTHY if self.health.is_healthy else instances.UNHEALTHY
+            current.cause, current.cause_code = self.health.cause, self.health.cause_code
+        return current
+
+    def encode_record(self) -> bytes:
+        """Return the value of the instance's record."""
+        stored, claims = self.current_instance(), self.claims.values()
+        serving = [claim for claim in claims if not claim.is_draining]
+        stored.stored_holders.extend(
+            merge.list_holders({one for claim in serving or claims for one in claim.holder_ids})
+        )
+        stored.stored_is_local, stored.stored_is_checked = self.is_local, self.is_checked
+        stored.stored_is_unattended = self.phase is Phase.RESTORED
+        stored.stored_is_in_process = all(claim.is_in_process for claim in claims)
+        if (timed := self.claims.get(TTL_CLAIM)) and timed.check_spec:  # no client resends this check after a restart
+            stored.stored_check.CopyFrom(cast("discovery_pb2.Check", timed.check_spec))
+        return instances.encode_instance(stored)
+
+    def merge_claims(self) -> bool:
+        """Adopt the newest claim that is not draining, or the newest claim if all are draining.
+
+        Returns whether `check` or `first_caller` has changed.
+        """
+        before = self.check, self.first_caller
+        ranked = sorted(self.claims.values(), key=lambda claim: not claim.is_draining)
+        if self.instance.health == instances.DRAINING and not ranked[-1].is_draining:
+            self.check, self.health = None, AWAITING_CHECK  # the results were those of a drained process
+        self.instance = ranked[-1].instance
+        checked = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
+        if checked.check is None:
+            self.check, self.health = None, HEALTHY
+        elif self.check is None or self.check.spec != checked.check_spec:
+            self.check = ActiveCheck(checked.check, checked.check_spec)
+        self.is_checked = self.check is not None
+        calls = (claim for holder, claim in self.claims.items() if holder not in TIMED_CLAIMS)
+        self.first_caller = next((claim.caller for claim in calls if not claim.is_draining), "")
+        return before != (self.check, self.first_caller)

@@ -1,0 +1,32 @@
+"""Closes the connections of grpc.aio, which has no method for that. This module does not depend on gRPC."""
+
+from __future__ import annotations
+
+import asyncio
+from urllib.parse import unquote
+
+from gossip_grpc.common.platforms.sockets import shut_down_connections
+
+listening_ports: list[int] = []
+"""The gRPC ports of this process's nodes. A host may use one source port for a node and for its application too."""
+
+
+class ConnectionCloser:
+    """Collects connections for `delay` seconds, because finding any takes a pass over all of the process's sockets."""
+
+    def __init__(self, delay: float) -> None:
+        self._delay = delay
+        self._peers: set[tuple[str, int]] = set()
+
+    def close_soon(self, peer: str) -> None:
+        """Close the connection from a caller's `peer()`, unless that is a Unix socket."""
+        host, _, port = unquote(peer).partition(":")[2].rpartition(":")
+        if port.isdecimal():
+            if not self._peers:
+                # unsupervised: it ignores every error of a socket
+                asyncio.get_running_loop().call_later(self._delay, self._close_connections)
+            self._peers.add((host.strip("[]"), int(port)))
+
+    def _close_connections(self) -> None:
+        peers, self._peers = self._peers, set()
+        shut_down_connections(peers, tuple(listening_ports))

@@ -1,0 +1,147 @@
+"""Reads a page of keys as a snapshot, so that an atomic batch cannot change the page halfway."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
+from itertools import islice
+from typing import TypeAlias
+
+from gossip_grpc.core.model.limits import MAX_WIRE_KEY_BYTES
+from gossip_grpc.core.model.records import Kind, Record, value_of
+from gossip_grpc.core.model.sorted_keys import SortedKeys
+from gossip_grpc.gen.gossip.v1 import kv_pb2
+from gossip_grpc.node.server.page_tokens import ListedData
+from gossip_grpc.node.server.running_node import PAGE_BYTES, RunningNode, fill_page
+from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
+from gossip_grpc.node.watch.views import LAST_RESERVED
+from gossip_grpc.node.wire.common import fill_entry
+
+_Request: TypeAlias = kv_pb2.KeyValueServiceListRequest
+_Page: TypeAlias = kv_pb2.KeyValueServiceListResponse
+
+_Item: TypeAlias = tuple[str, Record | None]
+"""A key with its record, or a folder with None."""
+
+_END_OF_FOLDER = "\U0010ffff" * (MAX_WIRE_KEY_BYTES // 4)
+"""A folder with this suffix sorts after all of its keys."""
+
+
+async def read_entry_page(node: RunningNode, cache: EncodedKeyCache, request: _Request, parts: Sequence[str]) -> _Page:
+    """Return a page of the keys in some parts of the request's prefix. Other calls may share the page.
+
+    Records are immutable, so collecting them in one step is enough. Encoding takes far longer, and yields in between.
+    """
+    node.limits.check_prefix(request.separator, "separator")
+    has_options = bool(request.separator or request.keys_only or request.reverse)
+    listing = f"browse {request.separator!r} {request.keys_only} {request.reverse}" if has_options else "kv"
+    start, last, limit = await node.admit_page_request(listing, request)
+    if has_options or request.only_hidden:
+        page, following = await _encode_page(_collect_items(node, request, parts, last, limit), limit, request)
+        page.options_applied = has_options
+    elif not (records := _collect_records(node, parts, last or LAST_RESERVED, limit)):
+        return _Page()
+    else:
+        if (encoded := cache.find_message(limit, records)) is None:
+            encoded = await _encode_page([(record.slot, record) for record in records], limit, request)
+            cache.add_message(limit, records, encoded)
+        page, following = encoded
+        if following is not None:
+            page = _Page()  # the token is this listing's own
+            page.CopyFrom(encoded[0])
+    if following is not None:
+        page.next_page_token = node.page_tokens.issue_token(
+            start, page.entries[-1].key.encode(), ListedData((Kind.REGISTER,), request.prefix)
+        )
+    return page
+
+
+def _collect_records(node: RunningNode, prefixes: Sequence[str], last: str, limit: int) -> list[Record]:
+    """Return at least one record more than the page can hold, which tells whether another page follows."""
+    registers, now = node.engine.store.registers, node.driver.now()
+    records: list[Record] = []
+    room = PAGE_BYTES
+    for number, prefix in enumerate(prefixes, 1):
+        found = registers.read_range(prefix, last, limit + 1 - len(records), room, now)
+        records += found
+        if len(records) == len(found) == 1:  # a page holds its first record, however large
+            records += (following := registers.read_range(prefix, records[0].slot, 1, PAGE_BYTES, now))
+            found += following
+        if number < len(prefixes):
+            room -= sum(len(value_of(record) or "") for record in found)
+            if len(records) > limit or (room < 0 and len(records) > 1):
+                break
+    return records
+
+
+def _collect_items(
+    node: RunningNode, request: _Request, parts: Sequence[str], last: str | None, limit: int
+) -> list[_Item]:
+    """Like `_collect_records`, for a request with any options."""
+    store, now = node.engine.store, node.driver.now()
+    keys = store.registers.keys
+    read: Callable[[str], Record | None] = partial(store.registers.read, now=now)
+    if request.only_hidden:
+        hidden = {record.slot: record for record in store.leases.hidden_registers(now)}
+        keys, read = SortedKeys(), hidden.get
+        keys.update(hidden)
+    items: list[_Item] = []
+    room = PAGE_BYTES
+    for item in islice(_iter_items(keys, read, request, parts, last), limit + 1):
+        items.append(item)
+        if item[1] is not None and not request.keys_only:
+            room -= len(value_of(item[1]) or "")
+        if room < 0 and len(items) > 1:
+            break
+    return items
+
+
+def _iter_items(
+    keys: SortedKeys, read: Callable[[str], Record | None], request: _Request, parts: Sequence[str], last: str | None
+) -> Iterator[_Item]:
+    """Yield the keys and folders after `last`. A folder costs one search, however many keys it has.
+
+    A folder is derived from a key in `parts`, so the caller sees no folder in which it may read nothing.
+    """
+    separator, reverse, level = request.separator, request.reverse, len(request.prefix)
+
+    def find_folder(key: str) -> str:
+        end = key.find(separator, level) if separator else -1
+        return "" if end < 0 else key[: end + len(separator)]
+
+    for part in reversed(parts) if reverse else parts:
+        while True:
+            if reverse:
+                remaining = keys.before(part, last)
+            else:
+                remaining = keys.after(
+                    part, last + _END_OF_FOLDER if last and find_folder(last) else last or LAST_RESERVED
+                )
+            for key in remaining:
+                if key <= LAST_RESERVED:
+                    return
+                if (record := read(key)) is None:
+                    continue
+                if folder := find_folder(key):
+                    yield (last := folder), None
+                    break
+                yield key, record
+            else:
+                break
+
+
+async def _encode_page(items: list[_Item], limit: int, request: _Request) -> tuple[_Page, str | None]:
+    """Return a page of as many items as fit, without a token, and the first key that did not fit."""
+    page = _Page()
+    entries, keys_only = page.entries, request.keys_only
+
+    def add_entries(_last: str | None) -> Iterator[tuple[str, kv_pb2.Entry]]:
+        for key, record in items[len(entries) :]:
+            if record is None or keys_only:
+                yield key, entries.add(key=key, is_folder=record is None)
+            else:
+                yield key, fill_entry(entries.add(), record)
+
+    fitting, following = await fill_page(add_entries, None, limit)
+    del entries[len(fitting) :]
+    return page, following

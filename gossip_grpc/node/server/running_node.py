@@ -1,0 +1,355 @@
+"""`RunningNode`, the servicers' interface to their node: the write path, paginated listings, watches and backups.
+
+A servicer method reads the request, calls the engine, and builds the response. It never awaits between reading and
+changing state. A missed deadline cancels it only at an await, so no write is left half done. Building a page yields to
+other tasks regularly, however much data the node has.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
+from functools import partial
+from pathlib import Path
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from gossip_grpc.core.liveness.sync_state import SyncState
+from gossip_grpc.core.model.changes import Update
+from gossip_grpc.core.model.records import Dot
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.errors import LocalError, NotReadyError, Reason
+from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.gen.gossip.v1.history_pb2 import Author
+from gossip_grpc.node.peers.driver import Driver
+from gossip_grpc.node.queries.asking import NodeQueries
+from gossip_grpc.node.response_budget import require_room
+from gossip_grpc.node.server.access.certificates import Certificates
+from gossip_grpc.node.server.access.rights import AccessGuard, AuditLog
+from gossip_grpc.node.server.copies.requests import CopyRequests
+from gossip_grpc.node.server.copies.unconfirmed import UnconfirmedWrites
+from gossip_grpc.node.server.copies.waits import CopyWaits
+from gossip_grpc.node.server.diagnostics.disk import DiskMonitor
+from gossip_grpc.node.server.diagnostics.memory import MemoryAccount
+from gossip_grpc.node.server.diagnostics.vitals import Vitals
+from gossip_grpc.node.server.fairness.bulk_writes import BULK_REQUEST_BYTES, BulkWriteGate
+from gossip_grpc.node.server.fairness.clients import ClientTable
+from gossip_grpc.node.server.fleet.heartbeats import ClientHeartbeats
+from gossip_grpc.node.server.fleet.saturation import SaturationMonitor
+from gossip_grpc.node.server.fleet.sync_preference import SyncPreference
+from gossip_grpc.node.server.methods import Caller, client_of
+from gossip_grpc.node.server.page_tokens import ListedData, PageStart, PageTokens
+from gossip_grpc.node.server.session_waits import SessionWaits
+from gossip_grpc.node.storage.copies import write_snapshot
+from gossip_grpc.node.storage.journal import Journal
+from gossip_grpc.node.storage.writer import Storage
+from gossip_grpc.node.watch.log import KeyLog, Watchers, WatchView
+from gossip_grpc.node.watch.views import MemberEvents
+from gossip_grpc.node.wire import common
+from gossip_grpc.process.config import Config
+
+PAGE_BYTES = 1 << 20
+"""Maximum bytes of a page, unless a single item is larger."""
+
+LIST_BATCH_SIZE = 500
+"""Items that a listing reads before it yields to other tasks. Programs rely on such a page being a snapshot."""
+
+T = TypeVar("T")
+K = TypeVar("K")
+M = TypeVar("M", bound=Message)
+
+
+class RunningNode:
+    """A running node, as its servicers see it.
+
+    Args:
+        config: the configuration, with the advertised peer address.
+        sessions: makes calls wait for the writes of their sessions.
+        keys: the change log for watchers of keys and events.
+        members: the change log for watchers of members.
+        wait_ready: waits until the node accepts writes.
+        leave: leaves the cluster, and returns the number of peers that know of it.
+        metrics: renders the node's Prometheus metrics.
+        request_stop: asks the node's owner to stop it, with a reason.
+
+    Attributes:
+        peer_address: the advertised address for peers.
+        client_address: the advertised address for clients.
+        client_engine: the engine that serves the client port.
+        journal: the history journal, while the node keeps one.
+        backed_up_at: the Unix time at which the node last sent a whole backup; 0 if it has sent none.
+        author: the client whose write is being applied.
+    """
+
+    def __init__(
+        self,
+        config: Config,
+        *,
+        driver: Driver,
+        storage: Storage | None,
+        sessions: SessionWaits,
+        keys: KeyLog,
+        members: MemberEvents,
+        watchers: Watchers,
+        certificates: Certificates,
+        wait_ready: Callable[[], Awaitable[object]],
+        leave: Callable[[], Awaitable[int]],
+        metrics: Callable[[], str],
+        request_stop: Callable[[str], None],
+    ) -> None:
+        self.config = config
+        self.driver = driver
+        self.engine = driver.engine
+        self.limits = config.limits
+        self.storage = storage
+        self.sessions = sessions
+        self.page_tokens = PageTokens(driver, sessions)
+        self.keys = keys
+        self.members = members
+        self.watchers = watchers
+        self.certificates = certificates
+        self.wait_ready = wait_ready
+        self.leave = leave
+        self.metrics = metrics
+        self.request_stop = request_stop
+        self.started = driver.now()
+        self.stopped_at: float | None = None
+        self._backup_lock = asyncio.Lock()
+        self.peer_address = self.client_address = self.client_engine = ""
+        self.journal: Journal | None = None
+        self.backed_up_at = 0.0
+        self.author: Caller | Author | None = None
+        self.memory = MemoryAccount(driver, storage, watchers)
+        self.queries = NodeQueries(driver)
+        copy_requests = CopyRequests(driver, storage, sessions, self.queries)
+        self.copies = CopyWaits(driver, storage, copy_requests)
+        self.unconfirmed = UnconfirmedWrites(driver, storage, copy_requests)
+        self.disk = DiskMonitor(driver, storage, config.http_listen)
+        self.disk.on_change.append(driver.send_saved_records)
+        self.bulk_writes = BulkWriteGate(driver, storage)
+        self.heartbeats = ClientHeartbeats(driver, self.disk, watchers, config.max_connection_age)
+        self.sync_preference = SyncPreference(driver)
+        self.guard = AccessGuard(
+            certificates.access, certificates.clients, AuditLog(config.node_id), config.max_connection_age
+        )
+        self.clients = ClientTable(self.guard)
+        budget = self.clients.responses
+        self.memory.add_part("responses", lambda: budget.used + 2 * budget.encoded_bytes)
+        self.saturation = SaturationMonitor(config.node_id, watchers, self.clients)
+        self.vitals = Vitals(driver)
+        self.vitals.on_loop_lag.append(lambda _: self.clients.sweep())
+        self.vitals.on_loop_lag.append(lambda _: self.saturation.take_sample())
+        driver.background.run("measuring lateness and clocks", self.vitals.watch_loop_lag)
+        driver.background.run("measuring lateness and clocks", self.vitals.watch_clocks)
+
+    @property
+    def sync_state(self) -> SyncState:
+        """Whether the node's view of its cluster is current. `driver.on_sync_change` reports changes."""
+        return self.engine.sync_state
+
+    def encode_sync_state(self) -> common_pb2.SyncState:
+        """Return the sync state for a response. The engine's own state is frozen once the node has stopped."""
+        if self.stopped_at is not None:
+            return common.encode_stopped_state(self.sync_state, self.stopped_at, self.driver.now())
+        return common.encode_sync_state(self.sync_state, self.driver.now())
+
+    async def write(
+        self,
+        request: Any,
+        context: Any,
+        verb: Callable[[float], tuple[M, Sequence[Dot]]],
+        *,
+        on_disk: bool = True,
+        author: Author | None = None,
+    ) -> M:
+        """Execute a client's write: wait for its session, apply and replicate it, and wait for the disk.
+
+        Args:
+            request: the request, with a session, and with a durability if `on_disk` is set.
+            context: the gRPC context; None for an in-process call.
+            verb: validates and applies the write at the given time. Returns the response, and the dots for its session
+                token.
+            on_disk: whether the write is persisted. Events are not.
+            author: as for `apply_write`.
+
+        Raises:
+            ProtocolError: the write was rejected, or it was applied in memory but the disk is failing.
+        """
+        await self.sessions.wait_for_session(request, context)
+        durability = self.resolve_durability(request.durability) if on_disk else common_pb2.DURABILITY_MEMORY
+        waits_for_disk = durability == common_pb2.DURABILITY_DISK
+        if waits_for_disk and context is not None and request.ByteSize() > BULK_REQUEST_BYTES:
+            await self.admit_bulk_write(context)
+        response, dots = self.apply_write(verb, context, waits_for_disk=waits_for_disk, author=author)
+        clock = self.engine.store.clock.time
+        common.fill_session(response.session, dots, clock)  # type: ignore[attr-defined]  # all responses to writes have one
+        if on_disk:
+            response.durability = durability  # type: ignore[attr-defined]
+        if waits_for_disk:
+            # See `BatchedCaller`. A span must include the commit.
+            if getattr(context, "can_hold_response", False) and self.config.tracing == "off":
+                context.wait_durable = self.driver.wait_all_durable
+            else:
+                await self.wait_durable()
+        return response
+
+    async def admit_bulk_write(self, caller: Caller) -> None:
+        """Wait until the disk has room for a large write. Call `apply_write` next, without awaiting anything first."""
+        self.disk.check_write(caller, waits_for_disk=True)
+        await self.bulk_writes.wait_for_turn()
+
+    def apply_write(
+        self,
+        work: Callable[[float], T],
+        caller: Caller | None = None,
+        *,
+        waits_for_disk: bool = False,
+        author: Author | None = None,
+    ) -> T:
+        """Apply a write to the engine. Every write enters here, whichever method or component makes it.
+
+        This rejects the write while the disk hangs, names its author for the history, and stamps it for the latency
+        metric and for traces. `Writes.check_writable` rejects it while the node is joining or leaving, or a commit
+        has failed.
+
+        Args:
+            work: makes the write at the given time.
+            caller: the client; None for the node itself and for an embedding application.
+            waits_for_disk: whether the caller will wait for the commit.
+            author: who made the write, if the caller has only forwarded it. An empty one stands for nobody.
+        """
+        self.disk.check_write(caller, waits_for_disk=waits_for_disk)
+        store = self.engine.store
+        before = store.coverage.sequence(store.origin)
+        self.author = caller if author is None else author
+        try:
+            result = self.driver.write(work)
+        finally:
+            self.author = None
+        if (last := store.coverage.sequence(store.origin)) != before:
+            self.driver.stamps.on_local_write(store.origin, last)
+        return result
+
+    def flush_hits(self) -> None:
+        """Write the embedding application's buffered increments, so that a read of the store includes them."""
+        if not self.engine.hits.is_empty:
+            self.driver.step(self.engine.hits.flush)
+
+    def resolve_durability(self, requested: common_pb2.Durability.ValueType) -> common_pb2.Durability.ValueType:
+        """Return the durability that a write's acknowledgement will have, given the requested one.
+
+        Raises:
+            LocalError: DISK was requested, but the node has no data directory.
+        """
+        if requested == common_pb2.DURABILITY_MEMORY:
+            return requested
+        if self.storage is not None:
+            return common_pb2.DURABILITY_DISK
+        if requested == common_pb2.DURABILITY_UNSPECIFIED:
+            return common_pb2.DURABILITY_MEMORY
+        raise LocalError(
+            "durability is DISK, but this node keeps its state in memory only; start it with --data-dir, or request "
+            "MEMORY",
+            reason=Reason.NO_DISK,
+            field="durability",
+        )
+
+    async def wait_durable(self, durability: common_pb2.Durability.ValueType = common_pb2.DURABILITY_DISK) -> None:
+        """Wait until all writes so far have the given durability.
+
+        Raises:
+            LocalError: the disk is failing. The write stays in memory.
+        """
+        if durability == common_pb2.DURABILITY_DISK:
+            await self.driver.wait_all_durable()
+
+    async def list_page(
+        self,
+        listing: str,
+        request: Any,
+        items: Callable[[str, str | None], Iterator[tuple[str, Any]]],
+        listed: ListedData | None = None,
+    ) -> tuple[list[Any], str]:
+        """Return one page of a listing in key order, and the token of the next page."""
+        start, last, limit = await self.admit_page_request(listing, request)
+        page, following = await fill_page(partial(items, getattr(request, "prefix", "")), last, limit)
+        token = ""
+        if following is not None:
+            token = self.page_tokens.issue_token(start, page[-1][0].encode(), listed)
+        return [message for _, message in page], token
+
+    async def admit_page_request(self, listing: str, request: Any) -> tuple[PageStart, str | None, int]:
+        """Validate a request for a page. Returns its start, the previous page's last key, and the most items.
+
+        Raises:
+            NotReadyError: this node knows too little to continue the listing.
+        """
+        prefix: str = getattr(request, "prefix", "")
+        self.limits.check_prefix(prefix)
+        limit = self.limits.page_size(request.page_size)
+        start = await self.page_tokens.admit_token(f"{listing} {prefix}", request.page_token)
+        return start, start.last_key, limit
+
+    async def watch(
+        self, view: Callable[[Store, str], WatchView[Update, M]], request: Any, context: Any
+    ) -> AsyncGenerator[M]:
+        """Yield the responses of a watch on a key prefix."""
+        self.limits.check_prefix(request.prefix)
+        await self.sessions.wait_for_session(request, context, is_stream=True)
+        responses = self.keys.watch(
+            view(self.engine.store, request.prefix),
+            request.resume_token,
+            client_of(context),
+            report_sync=request.report_sync,
+            allow_batches=request.allow_batches,
+            batch_interval=request.batch_interval_milliseconds / 1000,
+        )
+        async with contextlib.aclosing(responses):
+            async for response in responses:
+                yield response
+                del response  # an idle stream must not keep it
+
+    async def write_backup(self) -> Path:
+        """Write all of the node's data to a temporary file, and return its path. The caller must delete it.
+
+        Raises:
+            NotReadyError: the node has none of its cluster's data yet, so its backup would look like an empty cluster.
+            LocalError: the file cannot be written.
+        """
+        self.sessions.check_joined()
+        self.flush_hits()
+        store, sync = self.engine.store, self.engine.sync_state
+        if not (sync.has_synced or store.live_count or len(store.members()) > 1):
+            raise NotReadyError(f"the node {sync.problem}, so it has no data to back up; ask another node")
+        async with self._backup_lock:  # each copy must see how much space the previous one has left
+            if self.storage is not None and not self.disk.problem:  # a failing disk lags behind memory
+                return await self.storage.backup()
+            changes, wall_offset = store.snapshot(), store.wall_offset
+            return await asyncio.to_thread(lambda: write_snapshot(self.config.cluster, changes(), wall_offset))
+
+
+async def fill_page(
+    items: Callable[[K | None], Iterator[tuple[K, M]]], last: K | None, limit: int
+) -> tuple[list[tuple[K, M]], K | None]:
+    """Return a page of at least one item, bounded by `limit` and `PAGE_BYTES`, and the next item's key, if any.
+
+    Other tasks run in between, and may write. An item that exists throughout appears exactly once, because items are
+    read in order.
+    """
+    page: list[tuple[K, M]] = []
+    size = 0
+    while True:
+        for number, item in enumerate(items(last), 1):
+            size += item[1].ByteSize()
+            if page and (len(page) == limit or size > PAGE_BYTES):
+                return page, item[0]
+            page.append(item)
+            if number == LIST_BATCH_SIZE:
+                break
+        else:
+            return page, None
+        last = page[-1][0]
+        require_room(min(size * limit // len(page), PAGE_BYTES))
+        await asyncio.sleep(0)

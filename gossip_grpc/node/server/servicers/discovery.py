@@ -1,0 +1,298 @@
+"""The DiscoveryService: registers, resolves and watches service instances."""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import AsyncIterator, Iterator
+from contextlib import aclosing, suppress
+from ipaddress import ip_address
+from typing import Any
+
+from gossip_grpc.common.partitions import PARTITIONED_STATUSES
+from gossip_grpc.core.liveness.sync_state import SyncState
+from gossip_grpc.core.messages import Stage
+from gossip_grpc.core.model.records import Kind
+from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
+from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
+from gossip_grpc.node.discovery import checks, instances, merge
+from gossip_grpc.node.discovery.default_address import own_address
+from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance, Phase
+from gossip_grpc.node.discovery.registry import Registry
+from gossip_grpc.node.discovery.unreachable import iter_with_unreachable
+from gossip_grpc.node.peers.urgent import DISK_WAIT_TIMEOUT
+from gossip_grpc.node.server.access import callers
+from gossip_grpc.node.server.fleet.service_lists import ServiceWatches
+from gossip_grpc.node.server.methods import client_of
+from gossip_grpc.node.server.page_tokens import ListedData
+from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.wire import common
+from gossip_grpc.node.wire.common import encode_duration
+from gossip_grpc.process.security.access import Data
+
+DEFAULT_TTL = 30.0
+"""The TTL of a registration in seconds, if the client gives none."""
+
+SESSION_WAIT_TIMEOUT = 0.5
+"""Seconds that a renewal or a deregistration waits for its client's earlier writes at other nodes."""
+
+
+def _connection_of(context: Any) -> str:
+    return "" if context is None else str(context.peer())
+
+
+def _is_partitioned(state: SyncState) -> bool:
+    return state.status.lower() in PARTITIONED_STATUSES
+
+
+class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
+    """Serves the calls about services and their instances."""
+
+    def __init__(self, node: RunningNode, registry: Registry) -> None:
+        self._node = node
+        self._registry = registry
+        self._distances = registry.distances
+        self._watches = ServiceWatches(node, registry.distances)
+        node.driver.on_sync_change(self._on_sync_change)
+
+    def _on_sync_change(self, old: SyncState, new: SyncState) -> None:
+        if _is_partitioned(old) != _is_partitioned(new):
+            self._registry.wake_holders()
+
+    async def Hold(
+        self, request: discovery_pb2.DiscoveryServiceHoldRequest, context: Any
+    ) -> AsyncIterator[discovery_pb2.DiscoveryServiceHoldResponse]:
+        holder = object()
+        claim = await self._parse_claim(request.registration, context)
+        claim = claim._replace(is_unique=request.is_holder_unique)
+        if self._registry.was_deregistered(claim):
+            return
+        held = self._registry.register(claim, holder)
+        try:
+            last_sent = None
+            while holder in held.claims and not held.is_deregistered:
+                changed = self._registry.next_change(held)
+                instance, session = self._replicated_instance(held)
+                standby = held.first_caller not in ("", claim.caller)
+                response = discovery_pb2.DiscoveryServiceHoldResponse(
+                    instance=instance, session=session, standby=standby
+                )
+                state = response.SerializeToString(), request.report_sync and _is_partitioned(self._node.sync_state)
+                if state != last_sent:
+                    last_sent = state
+                    if request.report_sync:
+                        response.sync.CopyFrom(self._node.encode_sync_state())
+                    yield response
+                await changed.wait()
+        finally:
+            if self._node.sync_preference.is_sent_away(context):
+                self._registry.await_reconnect(held, claim)
+            self._registry.release(held, holder)
+        if self._registry.is_closed:
+            raise NotReadyError("the node is stopping; register at another one", reason=Reason.STOPPING)
+        if held.phase is Phase.ADDRESS_LOST:
+            raise NotReadyError(f"this machine no longer has the address {held.instance.address}; register again")
+
+    async def Register(
+        self, request: discovery_pb2.DiscoveryServiceRegisterRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceRegisterResponse:
+        ttl = checks.decode_seconds(request, "ttl", DEFAULT_TTL, 1, 86_400)
+        claim = await self._parse_claim(request.registration, context, ttl)
+        await self._catch_up_briefly(request, context)
+        is_new = not self._registry.has_instance(claim.instance)
+        if is_new:
+            self._node.disk.check_write(context, waits_for_disk=True)
+        held = self._registry.register(claim, ttl=ttl)
+        saved = self._node.wait_durable(self._node.resolve_durability(common_pb2.DURABILITY_UNSPECIFIED))
+        if is_new:
+            await saved
+        else:  # a renewal or a drain takes effect even if the disk fails
+            with suppress(LocalError, TimeoutError):
+                await asyncio.wait_for(saved, DISK_WAIT_TIMEOUT)
+        instance, session = self._replicated_instance(held)
+        return discovery_pb2.DiscoveryServiceRegisterResponse(instance=instance, session=session)
+
+    async def Deregister(
+        self, request: discovery_pb2.DiscoveryServiceDeregisterRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceDeregisterResponse:
+        key = await self._parse_deregistration(request, context)
+        return discovery_pb2.DiscoveryServiceDeregisterResponse(**self._deregister_instance(key, None))
+
+    async def DeregisterScoped(
+        self, request: discovery_pb2.DiscoveryServiceDeregisterScopedRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceDeregisterScopedResponse:
+        is_of_node = request.scope == discovery_pb2.DEREGISTER_SCOPE_NODE
+        if not is_of_node and request.scope != discovery_pb2.DEREGISTER_SCOPE_ALL:
+            raise LocalError("scope must be DEREGISTER_SCOPE_NODE or DEREGISTER_SCOPE_ALL", field="scope")
+        if request.node_id and not is_of_node:
+            raise LocalError("node_id requires the scope DEREGISTER_SCOPE_NODE", field="node_id")
+        key = await self._parse_deregistration(request, context)
+        node_id = (request.node_id or self._node.engine.store.origin.node_id) if is_of_node else None
+        return discovery_pb2.DiscoveryServiceDeregisterScopedResponse(**self._deregister_instance(key, node_id))
+
+    async def _parse_deregistration(self, request: Any, context: Any) -> str:
+        """Return the instance's key at this node, once the node has the caller's earlier registrations."""
+        service, port = instances.check_service(request.service), instances.check_port(request.port)
+        address, _ = await self._instance_address(request.address, context)
+        instance = discovery_pb2.Instance(service=service, address=address, port=port)
+        await self._catch_up_briefly(request, context)
+        return instances.key_of(instance, self._node.engine.store.origin.node_id)
+
+    def _deregister_instance(self, key: str, node_id: str | None) -> dict[str, Any]:
+        """Deregister an instance at one node, or at all if `node_id` is None. Returns the fields of the response."""
+        written = self._registry.deregister(key, node_id)
+        session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
+        listed_at = instances.find_listing_nodes(self._node.engine.store, key)
+        return {"found": bool(written), "session": session, "listed_at": listed_at}
+
+    async def Resolve(
+        self, request: discovery_pb2.DiscoveryServiceResolveRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceResolveResponse:
+        instances.check_service(request.service)
+        instances.check_tags(request.tags)
+        instances.check_zone(request.zone)
+        await self._wait_until_readable(request, context)
+        found = self._select_instances(request)
+        fitting = instances.truncate_to_response(found)
+        return discovery_pb2.DiscoveryServiceResolveResponse(
+            instances=fitting, omitted=len(found) - len(fitting), sync=self._node.encode_sync_state()
+        )
+
+    async def Watch(
+        self, request: discovery_pb2.DiscoveryServiceWatchRequest, context: Any
+    ) -> AsyncIterator[discovery_pb2.DiscoveryServiceWatchResponse]:
+        if request.service:
+            instances.check_service(request.service)
+        instances.check_tags(request.tags)
+        instances.check_zone(request.zone)
+        readable = self._node.guard.find_readable(context, Data.SERVICE, request.service)
+        await self._wait_until_readable(request, context)
+        async with aclosing(self._watches.watch_service(request, client_of(context), readable)) as responses:
+            async for response in responses:
+                yield response
+                del response  # an idle stream must not keep it
+
+    async def List(
+        self, request: discovery_pb2.DiscoveryServiceListRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceListResponse:
+        if request.service:
+            instances.check_service(request.service)
+        await self._wait_until_readable(request, context)
+        store = self._node.engine.store
+        readable = self._node.guard.find_readable(context, Data.SERVICE, request.service)
+
+        def items(_: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
+            if request.include_unreachable:
+                membership = self._node.engine.view.membership
+                listed = iter_with_unreachable(store, membership, request.service, last, self._node.driver.now())
+            else:
+                listed = instances.iter_instances(store, request.service, last)
+            return (item for item in listed if item[1].service.startswith(readable))
+
+        records = ListedData((Kind.REGISTER,), instances.prefix_of(request.service))
+        found, token = await self._node.list_page(f"service {request.service}", request, items, records)
+        return discovery_pb2.DiscoveryServiceListResponse(
+            instances=found, next_page_token=token, sync=self._node.encode_sync_state()
+        )
+
+    async def _catch_up_briefly(self, request: Any, context: Any) -> None:
+        """Wait for the request's session, but never fail for it: registering must work during a partition."""
+        if request.HasField("session"):
+            session = common.decode_session(request.session)
+            left = None if context is None else context.time_remaining()
+            with suppress(ProtocolError):
+                await self._node.sessions.wait(session, min(SESSION_WAIT_TIMEOUT, (left or math.inf) / 2))
+
+    async def _wait_until_readable(self, request: Any, context: Any) -> None:
+        """Wait for the request's session.
+
+        Raises:
+            NotReadyError: the node is joining. The instances on its disk are unverified, so any list would be wrong.
+        """
+        engine = self._node.engine
+        if engine.stage is Stage.JOINING:
+            raise engine.view.lifecycle.not_ready_error()
+        await self._node.sessions.wait_for_session(request, context)
+
+    def _select_instances(self, request: Any) -> list[discovery_pb2.Instance]:
+        """Return all instances that a request selects, nearest first."""
+        if self._node.engine.leaving:  # instances that are bound to this node are already hidden
+            raise NotReadyError("the node is leaving; use another one", reason=Reason.STOPPING)
+        found = instances.select_instances(
+            self._node.engine.store,
+            request.service,
+            request.tags,
+            distance=self._distances.seen_from(request.zone),
+            salt=random.getrandbits(32),
+            include_unhealthy=request.include_unhealthy,
+        )
+        self._distances.measure_missing(found)
+        return found
+
+    async def _parse_claim(
+        self, registration: discovery_pb2.Registration, context: Any, ttl: float = 0.0
+    ) -> InstanceClaim:
+        """Validate a registration, and return it as a claim for the registry.
+
+        Raises:
+            LocalError: the registration is invalid.
+        """
+        instances.check_service(registration.service, "registration.service")
+        port = instances.check_port(registration.port, "registration.port")
+        tags = instances.check_tags(registration.tags, "registration.tags")
+        address, is_local = await self._instance_address(
+            registration.address, context, "registration.address", registration.route
+        )
+        check = (
+            checks.decode_check(registration.check, address, port, is_local=is_local)
+            if registration.HasField("check")
+            else None
+        )
+        instance = discovery_pb2.Instance(
+            service=registration.service,
+            address=address,
+            port=port,
+            tags=tags,
+            health=instances.DRAINING if registration.draining else instances.HEALTHY,
+            ttl=encode_duration(ttl) if ttl else None,
+            zone=instances.check_zone(registration.zone, "registration.zone"),
+        )
+        caller = registration.holder[:64] or _connection_of(context)
+        holder_ids = {merge.TTL_HOLDER} if ttl else set()
+        if not ttl or (registration.draining and registration.holder):  # a renewal can drain its holder's call
+            holder_ids.add(merge.identify_holder(registration.holder[:64]))
+        spec = check and registration.check
+        return InstanceClaim(instance, check, spec, caller, frozenset(holder_ids), is_in_process=context is None)
+
+    def _replicated_instance(self, held: LocalInstance) -> tuple[discovery_pb2.Instance, common_pb2.Session | None]:
+        """Return an instance as it is replicated, and the session token of its last write."""
+        store = self._node.engine.store
+        record = store.registers.get(held.key)
+        session = common.encode_session([record.dot], record.clock) if record else None
+        return instances.instance_at(store, held.key) or held.current_instance(), session
+
+    async def _instance_address(
+        self, given: str, context: Any, field: str = "address", route: discovery_pb2.Route | None = None
+    ) -> tuple[str, bool]:
+        """Return an instance's address, and whether its client is on this machine."""
+        caller = callers.address_of(context)
+        if given:
+            address = instances.check_address(given, field)
+            # Loopback would mean this node's machine, not the client's
+            if caller is not None and ip_address(address).is_loopback:
+                raise LocalError(
+                    f"{field} is {given}, which other machines cannot "
+                    f"reach; omit it to use {caller}, or give another one",
+                    field=field,
+                )
+            return address, caller is None
+        if route is not None and callers.is_hidden(context, route, self._node.client_address):
+            raise LocalError(
+                f"{field} is empty, and the call comes through a proxy that hides the caller's address; give the "
+                "instance's IP address (--host on the command line), or configure the proxy to send X-Forwarded-For",
+                field=field,
+            )
+        if caller is not None:
+            return caller, False
+        return await own_address(self._node.peer_address, field), True

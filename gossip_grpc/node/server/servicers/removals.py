@@ -1,0 +1,43 @@
+"""The session token of a reset or a removal that may find its work already done."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import Any, TypeVar
+
+from google.protobuf.message import Message
+
+from gossip_grpc.core.model.records import Dot
+from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.wire import common
+
+M = TypeVar("M", bound=Message)
+
+
+async def write_removal(
+    node: RunningNode, request: Any, context: Any, verb: Callable[[float], tuple[M, Sequence[Dot]]]
+) -> M:
+    """Like `RunningNode.write`, for a verb that also returns the dots of the earlier removals.
+
+    Programs read from `dots` whether the call has written. So a call that has not covers the earlier removals in
+    `complete`. That is impossible for a removal above a gap, because no node could ever satisfy such a token.
+    """
+    earlier: set[Dot] = set()
+
+    def remove(now: float) -> tuple[M, Sequence[Dot]]:
+        store = node.engine.store
+        last_write = store.coverage.highest_sequence(store.origin)
+        response, dots = verb(now)
+        if store.coverage.highest_sequence(store.origin) == last_write:
+            earlier.update(dot for dot in dots if dot.sequence <= store.coverage.sequence(dot.origin))
+        return response, [dot for dot in dots if dot not in earlier] if earlier else dots
+
+    response = await node.write(request, context, remove)
+    if earlier:
+        ends = common_pb2.Session()
+        common.fill_session(ends, [Dot(*end) for end in dict(sorted(earlier)).items()], 0)
+        session = response.session  # type: ignore[attr-defined]  # all responses to writes have one
+        session.complete.extend(ends.dots)
+        session.clock = node.engine.store.clock.time
+    return response

@@ -1,0 +1,360 @@
+"""The gRPC handlers of a listener. They read requests, pass them to its method table, and send the responses.
+
+Proxies close idle streams: HAProxy after 50 s, nginx after 60 s. HTTP/2 pings do not help, because they stop at the
+proxy. A caller can therefore ask for an empty response at an interval (`responses.py`). `KeepaliveTimer` schedules
+those, for gRPC and for HTTP calls.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import contextlib
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from typing import Any, Self, TypeAlias, TypeVar
+
+import grpc
+import grpc.aio
+
+from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, REASON, empty
+from gossip_grpc.core.messages import GossipStats
+from gossip_grpc.errors import LocalError, ProtocolError
+from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation, ResponseBudget
+from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, AdmissionControl
+from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
+from gossip_grpc.node.server.fairness.slow_readers import SlowReaders
+from gossip_grpc.node.server.methods import Caller, MethodTable, RpcMethod, client_of, serialize, slow_consumer_error
+from gossip_grpc.node.server.transport.statuses import STATUS, status_of
+from gossip_grpc.process.runtime.shared_timeout import SharedTimeout
+
+MIN_KEEPALIVE_INTERVAL, MAX_KEEPALIVE_INTERVAL = 1.0, 3600.0
+"""Range of the keepalive interval that a caller may request, in seconds."""
+
+KEEPALIVE_SLOTS = 10
+"""Keepalives are sent at only this many moments of each interval, because waking up costs more than sending one."""
+
+T = TypeVar("T")
+
+
+class _PeerCall:
+    """Replaces a `Call` on the listener for peers, whose calls run at once and have no quota."""
+
+    client = check_capacity = None
+
+    async def delay_rejection(self, caller: Caller) -> None: ...
+
+    async def reserve_request(self) -> None: ...
+
+    def set_bytes(self, size: int) -> None: ...
+
+    def start_stream(self) -> None: ...
+
+    def close(self) -> None: ...
+
+    def run(self, work: Coroutine[Any, Any, T], *, is_stream: bool) -> Awaitable[T]:
+        return work
+
+
+_PEER_CALL = _PeerCall()
+
+_Call: TypeAlias = Call | _PeerCall
+
+
+class Handlers(grpc.GenericRpcHandler):
+    """The gRPC handlers for all methods of a listener.
+
+    For a unary method, gRPC reads the request before it calls the handler. All methods are therefore registered as
+    client-streaming, so that admission control decides whether and when a request is read.
+
+    Args:
+        methods: the method table.
+        client: identifies a caller's client for admission control.
+        stats: counts the bytes sent and received.
+        patience: seconds within which a caller must read each response of a stream; None for no limit.
+        cluster: the cluster name to send in the initial metadata of response streams; empty to send none.
+        clients: the table in whose queue the calls take turns; None to run them at once, as for peers.
+    """
+
+    def __init__(
+        self,
+        methods: MethodTable,
+        client: Callable[[Caller], str] = client_of,
+        *,
+        stats: GossipStats | None = None,
+        patience: float | None = None,
+        cluster: str = "",
+        clients: ClientTable | None = None,
+    ) -> None:
+        self.methods = methods
+        self._stats = stats or GossipStats()
+        self.identify_client = client
+        self._write_timeout = None if patience is None else SharedTimeout(patience)
+        self.clients = clients
+        self._cluster = cluster
+        self.admission = AdmissionControl()
+        self._budget = clients.responses if clients else ResponseBudget(SlowReaders().drop_reader)
+        self._handlers = {method.name: self._build_handler(method) for method in methods}
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
+        """Return the handler of the called method, or None if there is none."""
+        return self._handlers.get(handler_call_details.method)
+
+    def _build_handler(self, method: RpcMethod) -> grpc.RpcMethodHandler[Any, Any]:
+        admission, is_stream = self.admission, not method.is_unary
+        respond = self._send_responses if method.server_streaming else self._build_response
+
+        async def serve_call(_: object, context: Any) -> bytes | None:
+            """Admit a call, read its request, and run its handler in the client's turns."""
+            call = _PEER_CALL if self.clients is None else self.clients.accept_call(context, method.name)
+            permit = None
+            try:
+                try:
+                    self.methods.admit(method, context, call.check_capacity)
+                except ProtocolError:
+                    await call.delay_rejection(context)
+                    raise
+                await call.reserve_request()
+                owner = self.identify_client(context)
+                if method.client_streaming:
+                    async with admission.admit_stream(owner, lasts=method.server_streaming):
+                        request: Any = self._read_requests(context)
+                        return await call.run(respond(method, request, context, call, owner), is_stream=True)
+                # The request is read outside the fair queue, where it would keep a permit for which others may wait.
+                permit = await admission.acquire_permit(owner, call.client)
+                if (request := await permit.read_request(context.read())) is grpc.aio.EOF:
+                    request = self._replace_missing_request(method, context)
+                self._stats.bytes_received += (size := len(request))
+                call.set_bytes(CALL_BYTES + min(size, SMALL_MESSAGE_BYTES))  # the permits bound larger requests
+                return await call.run(respond(method, request, context, call, owner), is_stream=is_stream)
+            except ProtocolError as error:
+                failure = _strip_traceback(error)
+            finally:
+                # After an abort, gRPC keeps this frame until the next garbage collection.
+                request = None
+                if permit is not None:
+                    permit.release()
+                call.close()
+            await _abort(context, failure)  # raises
+            return None
+
+        if method.server_streaming:
+            return grpc.stream_stream_rpc_method_handler(serve_call)
+        return grpc.stream_unary_rpc_method_handler(serve_call)
+
+    def _replace_missing_request(self, method: RpcMethod, caller: Caller) -> bytes:
+        """Return an empty request, unless the call is a write. grpc.aio also reports a cancellation as no request."""
+        if not method.needs_message:
+            return b""
+        self.methods.calls[method.name] += 1
+        raise self.methods.record_failure(LocalError("the call has no complete request; send one message"), caller)
+
+    def _reserve_for_call(self, method: RpcMethod, context: Any, call: _Call, owner: str) -> Reservation:
+        """Return a reservation that lasts until the call's last response has been sent."""
+        reservation = Reservation(self._budget, call.client or owner, context, method.name)
+        if hasattr(context, "reservation"):
+            context.reservation = reservation
+        else:
+            _on_call_done(reservation.close)
+        return reservation
+
+    async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
+        """Return the serialized response of a call that has only one."""
+        reservation = self._reserve_for_call(method, context, call, owner)
+        data = await self.methods.build_response(method.name, request, reservation)
+        if len(data) > FREE_RESPONSE_BYTES:
+            reservation.start_write(data)
+        self._stats.bytes_sent += len(data)
+        return data
+
+    async def _send_responses(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> None:
+        """Send the responses of a stream.
+
+        Raises:
+            ProtocolError: the handler has failed, or the caller does not read.
+        """
+        timeout, is_shared = self._write_timeout, hasattr(context, "reservation")
+        (reservation := self._reserve_for_call(method, context, call, owner)).bind_task()
+        async with (
+            contextlib.aclosing(self.methods.handle_stream(method.name, request, context)) as responses,
+            _response_writer(context, method.response, self._cluster) as write,
+        ):
+            call.start_stream()
+            async for response in responses:
+                reserved = reservation.reserved  # only then do other streams send the same large message
+                data = self._budget.encode_once(response, None, serialize) if reserved else response.SerializeToString()
+                self._stats.bytes_sent += len(data)
+                if is_counted := reserved or len(data) > FREE_RESPONSE_BYTES:
+                    reservation.start_write(data, is_shared=is_shared)
+                task = timeout and timeout.start()
+                try:
+                    await write(data)
+                finally:
+                    if timeout and task and timeout.finish(task):
+                        raise slow_consumer_error(response, timeout.seconds)
+                if is_counted:
+                    reservation.end_write()
+                del response, data  # an idle stream must not keep them
+
+    async def _read_requests(self, context: Any) -> AsyncIterator[bytes]:
+        """Yield a call's requests. gRPC's own iterator would keep the last one in memory for too long."""
+        while (raw := await context.read()) is not grpc.aio.EOF:
+            self._stats.bytes_received += len(raw)
+            yield raw
+
+
+@contextlib.asynccontextmanager
+async def _response_writer(context: Any, kind: Any, cluster: str) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
+    """Yield a function that writes a stream's responses, and send keepalives while the stream is idle.
+
+    gRPC allows only one write at a time. The cluster name is sent with the first response and not earlier, so that a
+    call which fails immediately has only trailers.
+    """
+    keepalive = empty(kind).SerializeToString()
+    keepalive_task: asyncio.Task[None] | None = None
+    interval = keepalive_interval_of(context)
+    is_writing, needs_headers = False, bool(cluster or interval)
+    headers_lock = asyncio.Lock()
+
+    async def send(data: bytes) -> None:
+        nonlocal needs_headers
+        timer.record_activity()
+        if needs_headers:
+            needs_headers = False
+            async with headers_lock:
+                await context.send_initial_metadata(((CLUSTER, cluster),) if cluster else ())
+        await context.write(data)
+
+    async def write(data: bytes) -> None:
+        nonlocal is_writing
+        is_writing = True
+        if keepalive_task is not None and not keepalive_task.done():
+            await asyncio.wait([keepalive_task])
+        await send(data)
+        is_writing = False
+
+    def end_silence() -> None:
+        nonlocal keepalive_task
+        if not is_writing and (keepalive_task is None or keepalive_task.done()):
+            # unsupervised: it fails only if the caller is gone
+            keepalive_task = asyncio.create_task(send(keepalive))
+            keepalive_task.add_done_callback(
+                lambda task: task.cancelled() or task.exception()
+            )  # the caller may be gone
+
+    try:
+        with KeepaliveTimer(interval, end_silence) as timer:
+            yield write
+    finally:
+        if needs_headers and keepalive_task is not None:  # the task has not started, and would wait for the lock
+            keepalive_task.cancel()
+        # While a keepalive's headers are in flight, grpcio would add headers to the status, fail, and never end the
+        # call. The keepalive itself is not awaited, because a caller that does not read can block it.
+        await headers_lock.acquire()
+
+
+class UnknownMethodHandler(grpc.GenericRpcHandler):
+    """Rejects calls to methods that no other handler serves. Register it last."""
+
+    def __init__(self, methods: MethodTable) -> None:
+        self._methods = methods
+
+    def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any]:
+        """Return a handler that rejects the call. It reads no request, because the method could be of any kind."""
+        name = handler_call_details.method
+
+        async def unknown(_: object, context: Any) -> None:
+            try:
+                self._methods.find(name)
+            except ProtocolError as error:
+                await _abort(context, _strip_traceback(error))
+
+        return grpc.stream_stream_rpc_method_handler(unknown)
+
+
+def _on_call_done(callback: Callable[[], None]) -> None:
+    """Run a callback once the response has been sent. gRPC runs each call, including the send, in its own task."""
+    call = asyncio.current_task()
+    assert call is not None  # noqa: S101
+    call.add_done_callback(lambda _: callback())
+
+
+def _strip_traceback(error: ProtocolError) -> ProtocolError:
+    """Remove an error's traceback and causes, which would keep the request in memory until a garbage collection."""
+    error.__traceback__ = error.__cause__ = error.__context__ = None
+    return error
+
+
+async def _abort(context: Any, error: ProtocolError) -> None:
+    await context.abort(*describe_failure(error))
+
+
+def describe_failure(error: ProtocolError) -> tuple[grpc.StatusCode, str, Any]:
+    """Return the code, the message and the trailing metadata of a failed call."""
+    status = status_of(error)
+    trailer = (("grpc-status-details-bin", status.SerializeToString()), (REASON, error.reason.value))
+    return STATUS[error.reason], status.message, trailer
+
+
+def keepalive_interval_of(caller: Caller) -> float | None:
+    """Return the keepalive interval that a caller has requested, in seconds, or None if it wants no keepalives.
+
+    Raises:
+        LocalError: the interval is not a number in the allowed range.
+    """
+    given = dict(caller.invocation_metadata() or ()).get(MAX_SILENCE)
+    if given is None:
+        return None
+    try:
+        seconds = float(given)
+    except ValueError:
+        seconds = 0.0
+    if not MIN_KEEPALIVE_INTERVAL <= seconds <= MAX_KEEPALIVE_INTERVAL:
+        raise LocalError(
+            f"the metadata {MAX_SILENCE} is {given!r}; give seconds, "
+            f"from {MIN_KEEPALIVE_INTERVAL:g} to {MAX_KEEPALIVE_INTERVAL:g}"
+        )
+    return seconds
+
+
+class KeepaliveTimer:
+    """A context manager that calls `end` whenever a stream has been idle for an interval.
+
+    Args:
+        seconds: the interval; None to disable keepalives.
+        end: sends a keepalive without blocking.
+    """
+
+    def __init__(self, seconds: float | None, end: Callable[[], None]) -> None:
+        self._interval = seconds
+        self._send_keepalive = end
+        self._loop = asyncio.get_running_loop()
+        self._timer: asyncio.TimerHandle | None = None
+        self._last_activity = 0.0
+
+    def record_activity(self) -> None:
+        """Restart the interval, because a response was sent."""
+        self._last_activity = self._loop.time()
+
+    def _schedule_timer(self, seconds: float) -> None:
+        due = self._last_activity + seconds
+        due -= due % (seconds / KEEPALIVE_SLOTS)
+        # unsupervised: `_on_timer` schedules the next timer before it calls anything that can fail
+        self._timer = self._loop.call_at(due, self._on_timer, seconds, self._last_activity)
+
+    def _on_timer(self, seconds: float, idle_since: float) -> None:
+        is_long = self._last_activity == idle_since
+        if is_long:
+            self.record_activity()
+        self._schedule_timer(seconds)
+        if is_long:
+            self._send_keepalive()
+
+    def __enter__(self) -> Self:
+        self.record_activity()
+        if self._interval is not None:
+            self._schedule_timer(self._interval)
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        del self._send_keepalive  # the callback may refer to this object, and the cycle would delay freeing both

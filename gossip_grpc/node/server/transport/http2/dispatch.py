@@ -1,0 +1,202 @@
+"""Passes each call to a batch, or to the handler that grpc.aio would run.
+
+A client's small unary calls of one method form a batch (batches.py), even across its connections, and all batches share
+their waits for the disk. A call takes the ordinary handler if its request must be read under admission control: if it
+is a stream, is incomplete or compressed, or if its client has no room in the queue.
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from concurrent.futures import ThreadPoolExecutor
+from functools import partial
+from math import inf
+from typing import Any
+
+import grpc
+import grpc.aio
+
+from gossip_grpc.errors import ProtocolError
+from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES
+from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
+from gossip_grpc.node.server.transport.batches import Batch, CommitWaits
+from gossip_grpc.node.server.transport.deadlines import Deadlines
+from gossip_grpc.node.server.transport.handlers import Handlers, describe_failure
+from gossip_grpc.node.server.transport.http2.headers import RequestHead
+from gossip_grpc.node.server.transport.http2.routes import BatchKey, Route
+from gossip_grpc.node.server.transport.http2.stream import PREFIX_BYTES, Stream
+from gossip_grpc.node.server.transport.stalls import StallDetector
+from gossip_grpc.process.runtime.logs import get_logger
+
+ADMISSION_TTL = 1.0
+"""Seconds for which a connection's calls with the same headers count as the same client, unless one of them fails.
+
+Each request is still authenticated and authorized.
+"""
+
+MAX_CALLS_TO_SHARE = 8
+"""A connection with more open calls shares no batch, so that it cannot delay its client's other connections."""
+
+REQUEST_WAIT = 0.01
+"""Seconds for which a unary call waits for its request before it takes the ordinary handler.
+
+Some clients write the headers and the request separately.
+"""
+
+
+class Dispatcher:
+    """Starts the calls of one listener.
+
+    Attributes:
+        tables: the handlers, of which the last must accept any method. They get requests and return responses as bytes,
+            and are registered as client-streaming.
+        tasks: the running handlers.
+        inflater: decompresses large requests.
+        catch_ups: ends the wait of each connection that does not respond to its ping after a stall.
+    """
+
+    def __init__(self) -> None:
+        self.tables: list[Any] = []
+        self.tasks: set[asyncio.Task[None]] = set()
+        self.awaiting_request = Deadlines(self._start_handler)
+        self.deadlines: Deadlines[Stream] = Deadlines(lambda stream: stream.session.expire_call(stream))
+        self.inflater = ThreadPoolExecutor(1, "decompression")
+        self.stalls = StallDetector()
+        self.catch_ups: Deadlines[Callable[[], None]] = Deadlines(lambda end_catch_up: end_catch_up())
+        self._batches: dict[BatchKey, _ClientBatch] = {}
+        self._commits = CommitWaits()
+
+    def find_route(self, head: RequestHead) -> Route:
+        route = Route(head)
+        table, handler = next((table, found) for table in self.tables if (found := table.service(head)))
+        route.serve = handler.stream_unary or handler.stream_stream
+        if isinstance(table, Handlers):
+            method = table.methods.find(head.method)
+            route.has_one_request = not method.client_streaming
+            route.unary_handlers = table if method.is_unary else None
+        return route
+
+    def start_call(self, stream: Stream, now: float) -> None:
+        """Start a call whose headers have arrived. Call this again after its first data, unless it has started."""
+        route, buffer = stream.route, stream.buffer
+        if (handlers := route.unary_handlers) is None or (clients := handlers.clients) is None:
+            self._start_handler(stream)
+        elif not (buffer or stream.is_half_closed):
+            self.awaiting_request.add(stream, now + REQUEST_WAIT)
+        elif int.from_bytes(buffer[:PREFIX_BYTES]) != len(buffer) - PREFIX_BYTES:  # the flag is the highest byte
+            self._start_handler(stream)
+        elif now < route.admitted_until or self._admit_route(stream, handlers, clients, now):
+            own, shared = route.keys
+            if (batch := self._batches.get(own)) is None:
+                batch, streams = self._batches.get(shared), stream.session.streams
+                if batch is None or max(len(streams), len(batch.owner_streams)) > MAX_CALLS_TO_SHARE:
+                    batch = _ClientBatch(stream, self._batches, self._commits, self.stalls)
+            if not batch.try_add(stream):
+                self._start_handler(stream)
+
+    def _admit_route(self, stream: Stream, handlers: Handlers, clients: ClientTable, now: float) -> bool:
+        """Find the keys of a call's route, or reject the call."""
+        try:
+            handlers.methods.admit(handlers.methods.find(stream.method), stream)
+        except ProtocolError as error:
+            self._start_handler(stream, partial(_reject_call, clients, describe_failure(error)))
+            return False
+        common = handlers, clients, clients.find_client(stream), handlers.identify_client(stream), stream.method
+        stream.route.keys = BatchKey(*common, stream.peer()), BatchKey(*common, "")
+        stream.route.admitted_until = now + ADMISSION_TTL
+        return True
+
+    def _start_handler(self, stream: Stream, serve: Callable[[None, Stream], Awaitable[None]] | None = None) -> None:
+        if not (stream.is_started or stream.is_over):
+            stream.is_started = True
+            # unsupervised: it turns every failure into a status
+            stream.task = task = asyncio.create_task(_run_handler(serve or stream.route.serve, stream))
+            self.tasks.add(task)
+            task.add_done_callback(self.tasks.discard)
+
+
+async def _reject_call(
+    clients: ClientTable, failure: tuple[grpc.StatusCode, str, Any], _: None, stream: Stream
+) -> None:
+    with clients.accept_call(stream, stream.method) as call:
+        await call.delay_rejection(stream)
+    stream.fail(*failure)
+
+
+async def _run_handler(serve: Callable[[None, Stream], Awaitable[bytes | None]], stream: Stream) -> None:
+    try:
+        stream.finish(await serve(None, stream))
+    except (grpc.aio.AbortError, asyncio.CancelledError):
+        pass  # a cancelled task keeps its traceback, whose frames refer to the task and to the connection
+    except Exception as error:  # noqa: BLE001  the caller must get a status
+        get_logger().error("handler failed", error=repr(error), exc_info=error)
+        stream.fail(grpc.StatusCode.INTERNAL, "internal error; see the node's log")
+    finally:
+        stream.task = None
+        if not stream.is_over:
+            stream.fail(grpc.StatusCode.UNAVAILABLE, "the node has cancelled the call")
+
+
+class _ClientBatch(Batch[Stream]):
+    """The open calls in one connection's lane. The client's newest batch also takes those of its other connections.
+
+    It is in `batches` for as long as it has calls.
+    """
+
+    def __init__(
+        self, first: Stream, batches: dict[BatchKey, _ClientBatch], commits: CommitWaits, stalls: StallDetector
+    ) -> None:
+        key, self._shared_key = first.route.keys
+        self.owner_streams = first.session.streams
+        turn = Call(key.clients, key.client, (key.peer, key.method))
+        super().__init__(key.handlers.methods, key.clients.queue, turn, commits, stalls)
+        self._key, self._batches = key, batches
+        self._open_calls = 0
+        batches[key] = batches[self._shared_key] = self
+
+    def try_add(self, stream: Stream) -> bool:
+        """Queue a call whose buffer has exactly its request, unless the client has no room for it."""
+        if not self.turn.try_reserve(CALL_BYTES + len(stream.buffer) - PREFIX_BYTES):
+            if not self._open_calls:
+                self._close()
+            return False
+        stream.request, stream.buffer = bytes(stream.buffer[PREFIX_BYTES:]), b""
+        stream.batch, stream.is_started = self, True
+        self._key.client.calls += 1
+        self._open_calls += 1
+        self.queued.append(stream)
+        if len(self.queued) == 1:
+            self.start_workers()
+        return True
+
+    def finish_call(self, call: Stream, response: bytes) -> None:
+        if len(response) > FREE_RESPONSE_BYTES and call.reservation is not None:
+            call.reservation.start_write(response)
+        self._remove_call(call)
+        call.finish(response)
+
+    def fail_call(self, call: Stream, error: ProtocolError) -> None:
+        call.route.admitted_until = -inf  # its token may have been revoked
+        self._remove_call(call)
+        call.fail(*describe_failure(error))
+
+    def expire_call(self, call: Stream) -> None:
+        call.session.expire_call(call)
+
+    def cancel_call(self, call: Stream) -> None:
+        super().cancel_call(call)
+        self._remove_call(call)
+
+    def _remove_call(self, call: Stream) -> None:
+        self.turn.add_bytes(-CALL_BYTES - len(call.request))
+        call.batch, call.request = None, b""
+        self._open_calls -= 1
+        if not self._open_calls:
+            self._close()
+
+    def _close(self) -> None:
+        del self._batches[self._key]
+        if self._batches.get(self._shared_key) is self:
+            del self._batches[self._shared_key]
+        self.turn.close()

@@ -1,0 +1,41 @@
+"""What a connection remembers of each set of headers, because a client repeats a few of them in all of its calls."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+from math import inf
+from typing import Any, NamedTuple
+
+from gossip_grpc.node.server.fairness.clients import Client, ClientTable
+from gossip_grpc.node.server.transport.handlers import Handlers
+from gossip_grpc.node.server.transport.http2.headers import RequestHead
+
+
+class BatchKey(NamedTuple):
+    """What the calls of a batch have in common. `owner` is the owner of their permits."""
+
+    handlers: Handlers
+    clients: ClientTable
+    client: Client
+    owner: str
+    method: str
+    peer: str
+
+
+class Route:
+    """The destination of a connection's calls with the same headers.
+
+    Attributes:
+        serve: the handler.
+        unary_handlers: the table that has the method, if the calls can be batched.
+        keys: the key of the connection's own batch, and the same without the peer. Valid until `admitted_until`.
+    """
+
+    serve: Callable[[None, Any], Awaitable[bytes | None]]
+    has_one_request = False
+    unary_handlers: Handlers | None = None
+    keys: tuple[BatchKey, BatchKey]
+    admitted_until = -inf
+
+    def __init__(self, head: RequestHead) -> None:
+        self.head = head

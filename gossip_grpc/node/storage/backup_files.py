@@ -1,0 +1,200 @@
+"""Checks a backup, and reads it from a file or a pipe, with or without gzip."""
+
+from __future__ import annotations
+
+import contextlib
+import gzip
+import os
+import shutil
+import sqlite3
+import zlib
+from collections.abc import Callable, Iterator
+from pathlib import Path
+from typing import IO
+
+from gossip_grpc.common.input_files import rewind_stream
+from gossip_grpc.common.platforms.files import sqlite_uri
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.node.storage import files, schema
+from gossip_grpc.node.storage.checkpoints import has_log_marker
+from gossip_grpc.node.storage.promises import read_promise
+from gossip_grpc.node.storage.schema import Head
+
+_GZIP_MAGIC = b"\x1f\x8b"
+_COMPRESSORS = {_GZIP_MAGIC: "gzip", b"\x28\xb5\x2f\xfd": "zstd", b"\xfd7zXZ": "xz", b"BZh": "bzip2"}
+
+_DAMAGED_BACKUP_ADVICE = "copy the backup again, or use another one"
+
+_SQLITE_MAGIC = b"SQLite format 3\x00"
+_HEADER_BYTES = 100
+_JOURNAL_MODE_BYTE, _APPLICATION_ID_BYTES = slice(18, 19), slice(68, 72)
+"""Fields of SQLite's header. The first is 2 in a node's own database, and 1 in a backup."""
+
+_SCHEMA_VERSION_BYTES = slice(40, 44)
+COPIED_SCHEMA_VERSION = 1
+"""SQLite's count of schema changes in a new file from `sqlite3 .backup`, which otherwise looks like a bare state.db."""
+
+_LOG_MAGIC, _LOG_HEADER_BYTES = b"\x37\x7f\x06", 32
+
+_COPY_BYTES = 1 << 20
+
+_MIN_PAGE_BYTES = 512
+"""SQLite's smallest page size. The size of every intact database is a multiple of it."""
+
+
+def check_backup(backup: Path, name: str) -> Head:
+    """Like `files.check_database`, but errors give advice for a backup instead of a node's own database."""
+    try:
+        head = files.check_database(backup, name)
+        if backup.stat().st_size % _MIN_PAGE_BYTES:  # SQLite pads the last page with zeros
+            raise files.unreadable_error(name, backup, "it is truncated")
+    except ConfigError as error:
+        if program := _detect_compression(backup):
+            error.args = (f"{name}: {backup} is compressed; unpack it with `{program} -d` first",)
+        elif isinstance(error, files.UnusableDatabaseError):
+            error.args = (f"{error.problem}; {_DAMAGED_BACKUP_ADVICE}",)
+        raise
+    return head
+
+
+def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) -> str:
+    """Check that a node's own `state.db` has not been separated from its log. Returns a warning if that is unknown.
+
+    Raises:
+        ConfigError: it has, and `allow_missing` is false; or the log is older than the database.
+    """
+    with database.open("rb") as file:
+        header = file.read(_HEADER_BYTES)
+    if (has_log := _has_frames(log := files.wal_path(database))) and _is_newer_than_log(database):
+        raise ConfigError(
+            f"FILE: {log} is from an earlier copy than {label}, and would undo later writes. Copy both files again, or "
+            "move the log away if the original has none"
+        )
+    if header[_JOURNAL_MODE_BYTE] != b"\x02" or has_log:
+        return ""
+    with contextlib.closing(files.connect_to_read(database)) as connection:
+        is_complete_copy = has_log_marker(connection)
+    is_complete_copy |= int.from_bytes(header[_SCHEMA_VERSION_BYTES]) == COPIED_SCHEMA_VERSION
+    # A node's first commit reserves sequences, so without any the database has not even that commit.
+    if not (is_complete_copy or (head.closed and head.sequence_reserve)):
+        if allow_missing:
+            return f"{label} lacks the writes that were in its log"
+        raise ConfigError(
+            f"FILE: {label} is the {files.DATABASE} of a node that was running or killed, and its latest writes are in "
+            f"{files.DATABASE}-wal, which is missing or empty. Copy both files into one directory, and pass the path "
+            f"of {files.DATABASE}. If the log is lost, add --without-log"
+        )
+    if files.wal_path(database).with_name(files.LOCK).exists() and label == str(database):
+        return ""  # still in its data directory, where SQLite has removed the log
+    # Up to 0.8.0, a node recorded its start only in the log, and a restored database looked like a copy.
+    return (
+        f"{label} is a node's {files.DATABASE} without a log. If its directory has a {files.DATABASE}-wal, the latest "
+        "writes are missing; start again with both files"
+    )
+
+
+def _has_frames(log: Path) -> bool:
+    """Whether a log has any contents. A program that merely looks at a database can leave an empty one."""
+    if not log.is_file():
+        return False
+    with log.open("rb") as file:
+        start = file.read(_LOG_HEADER_BYTES + _MIN_PAGE_BYTES)
+    return start.startswith(_LOG_MAGIC) and len(start) == _LOG_HEADER_BYTES + _MIN_PAGE_BYTES
+
+
+def _is_newer_than_log(database: Path) -> bool:
+    """SQLite applies any log that lies beside a database. Each commit has the running time, which never decreases."""
+    try:
+        # This comes first, so that a running node's commits in between can only make the log newer.
+        with contextlib.closing(sqlite3.connect(f"{sqlite_uri(database)}?immutable=1", uri=True)) as bare:
+            merged = schema.read_head(bare)
+        with contextlib.closing(files.connect_to_read(database)) as whole:
+            return merged.running_milliseconds > schema.read_head(whole).running_milliseconds
+    except (sqlite3.Error, ValueError):  # during a checkpoint, the database is readable only with its log
+        return False
+
+
+def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
+    """Return a warning if a voter held strict writes under a prefix without having stored them; otherwise empty.
+
+    One database cannot tell whether a quorum chose them. If none did, restoring them could contradict a later write.
+    """
+    try:
+        with contextlib.closing(files.connect_to_read(database)) as connection:
+            connection.execute("BEGIN")  # the node may be running
+            records = read_promise(connection, schema.read_head(connection)).held.records
+    except (sqlite3.Error, ValueError) as error:  # the data is still worth restoring
+        return f"{label} may lack the last strict writes: {error}"
+    if not (keys := sorted(record.slot for record in records if record.slot.startswith(prefix))):
+        return ""
+    return (
+        f"{label} has a vote, but no outcome, for strict writes to {', '.join(map(repr, keys))}. These writes are left "
+        "out, although they may have been acknowledged. Prefer the database of the deciding member, or check these keys"
+    )
+
+
+def mark_in_use(connection: sqlite3.Connection) -> None:
+    """Keep `check_log` from taking a node's database for the copy that it once was."""
+    if connection.execute("PRAGMA schema_version").fetchone()[0] == COPIED_SCHEMA_VERSION:
+        connection.execute(f"PRAGMA schema_version = {COPIED_SCHEMA_VERSION + 1}")
+
+
+def _detect_compression(path: Path) -> str | None:
+    """Return the name of the program that has compressed a file, if any."""
+    if not (path.is_file() and os.access(path, os.R_OK)):
+        return None
+    with path.open("rb") as file:
+        start = file.read(max(map(len, _COMPRESSORS)))
+    return next((program for magic, program in _COMPRESSORS.items() if start.startswith(magic)), None)
+
+
+@contextlib.contextmanager
+def open_backup(backup: Path | IO[bytes], inspect: Callable[[Path, Head], None]) -> Iterator[Path | IO[bytes]]:
+    """Yield the checked path of a database that SQLite can read in place, or else a stream.
+
+    Args:
+        inspect: receives such a database, for further checks.
+    """
+    if not isinstance(backup, Path):
+        yield backup
+        return
+    try:
+        file = backup.open("rb")
+    except OSError as error:
+        raise ConfigError(f"FILE: {backup} cannot be opened: {(error.strerror or str(error)).lower()}") from error
+    with file:
+        if not backup.is_file() or file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+            yield file
+            return
+    inspect(backup, check_backup(backup, "FILE"))
+    yield backup
+
+
+def copy_with_log(source: Path, target: Path) -> None:
+    """Copy a database with its write-ahead log, because a backup may be a copy of a killed node's files."""
+    with (
+        contextlib.closing(files.connect_to_read(source)) as original,
+        contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy,
+    ):
+        original.backup(copy)
+
+
+def unpack_stream(stream: IO[bytes], target: Path, label: str) -> Head:
+    """Write a stream directly to the new database, so that a restore needs no space elsewhere, and check it."""
+    start = stream.read(len(_GZIP_MAGIC))
+    whole = rewind_stream(start, stream)
+    unpacked = gzip.GzipFile(fileobj=whole) if start == _GZIP_MAGIC else whole
+    try:
+        with target.open("wb") as file:
+            file.write(header := unpacked.read(_HEADER_BYTES))
+            if header.startswith(_SQLITE_MAGIC) and len(header) == _HEADER_BYTES:  # a wrong file must not fill the disk
+                if int.from_bytes(header[_APPLICATION_ID_BYTES]) != schema.APPLICATION_ID:
+                    raise ConfigError(f"FILE: {label} is another program's database; {_DAMAGED_BACKUP_ADVICE}")
+                shutil.copyfileobj(unpacked, file, _COPY_BYTES)
+    except (gzip.BadGzipFile, EOFError, zlib.error) as error:
+        raise ConfigError(f"FILE: {label} is damaged (gzip: {error}); {_DAMAGED_BACKUP_ADVICE}") from error
+    try:
+        return check_backup(target, "FILE")
+    except ConfigError as error:
+        error.args = (str(error).replace(str(target), label),)
+        raise

@@ -1,0 +1,441 @@
+"""A node's data directory: locks it against other processes, and creates or validates its database.
+
+Every problem raises a ConfigError that says how to fix it, and leaves the directory unchanged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import errno
+import os
+import re
+import secrets
+import shutil
+import sqlite3
+from collections.abc import Iterator
+from pathlib import Path
+from weakref import WeakSet
+
+from gossip_grpc.common.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_mounted_read_only, sqlite_uri, sync_path
+from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
+from gossip_grpc.errors import ConfigError, NotNowError
+from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage.schema import Head
+from gossip_grpc.process.runtime.directories import LockDescriptor
+from gossip_grpc.process.runtime.logs import get_logger
+
+DATABASE = "state.db"
+LOCK = "lock"
+RESTORE_MARKER = "restore-unfinished"
+"""A file that exists from the start of a restore until its database is in place."""
+
+_TEMPORARY = re.compile(r"\.gossip-grpc-[0-9a-f]{16}\.tmp(-journal|-wal|-shm)?")
+"""The names from `create_temporary`, and SQLite's files next to them. A node deletes no other file."""
+
+_LOCK_OWNER = re.compile(rb"pid [0-9]+\n")
+
+_MAGIC = b"SQLite format 3\x00"
+_HEADER_BYTES = 100
+
+PAGE_BYTES = 1024
+"""SQLite's page size. A commit writes at least one page of each table, so the default of 4096 wears the disk more.
+
+Pages of 2 KiB would store a value of 200 bytes in 300 bytes, but a single put of a small value would write about 40 %
+more. A table with row IDs and pages of 512 bytes would store it in 540 bytes, but imports and batches of values up to
+100 bytes would write 8 to 32 % more.
+"""
+
+_MAX_REWRITTEN_BYTES = 256 << 20
+"""The largest database whose page size is changed at startup. A larger one would delay the start too long."""
+
+
+_locked: WeakSet[Directory] = WeakSet()
+
+
+class UnusableDatabaseError(ConfigError):
+    """A file is damaged, or is not a database of gossip-grpc.
+
+    Attributes:
+        problem: the message without its advice, which suits only a node's own database.
+    """
+
+    problem = ""
+
+    @classmethod
+    def create(cls, problem: str, advice: str) -> UnusableDatabaseError:
+        """Build the error from the two parts of its message."""
+        error = cls(f"{problem}; it was left unchanged: {advice}")
+        error.problem = problem
+        return error
+
+
+def is_used_by_parent(path: Path) -> bool:
+    """Whether a node had this directory locked when this process was forked."""
+    return any(directory.path.resolve() == path.resolve() for directory in _locked)
+
+
+class Directory:
+    """A data directory, which this process holds exclusively between `lock` and `unlock`."""
+
+    def __init__(self, path: str | Path) -> None:
+        self.path = Path(path)
+        self.database = self.path / DATABASE
+        self.log = wal_path(self.database)
+        self.log_bytes = self.database_modified_at = 0  # as of the last `verify_files`
+        self._lock = LockDescriptor()
+        self._inodes: dict[Path, tuple[int, int]] = {}
+
+    def lock(self) -> None:
+        """Create the directory if it does not exist, and lock it.
+
+        Raises:
+            ConfigError: the directory is not writable, or another process is using it.
+        """
+        try:
+            create_directory(self.path)
+            descriptor = self._lock.adopt(open_lock_file(self.path / LOCK))
+        except OSError as error:
+            raise _unusable_error(self.path, error) from error
+        try:
+            is_locked = try_lock(descriptor)
+        except OSError as error:
+            self.unlock()
+            raise ConfigError(f"data_dir: {self.path} cannot be locked: {error.strerror}") from error
+        try:
+            content = os.read(descriptor, 32)
+            owner = content.decode().strip() if _LOCK_OWNER.fullmatch(content) else ""
+            if is_locked and (owner or not content):  # never overwrite a user's file; the lock works anyway
+                os.ftruncate(descriptor, 0)
+                os.lseek(descriptor, 0, os.SEEK_SET)
+                os.write(descriptor, f"pid {os.getpid()}\n".encode())
+        except OSError as error:  # for example a full disk
+            self.unlock()
+            raise _unusable_error(self.path, error) from error
+        if not is_locked:
+            self.unlock()
+            raise NotNowError(
+                f"data_dir: {self.path} is in use by another process{owner and f' ({owner})'}; stop it, or give each "
+                "node a directory of its own"
+            )
+        _locked.add(self)
+
+    def unlock(self) -> None:
+        _locked.discard(self)
+        self._lock.release()
+
+    def open(self, cluster: str, node_id: str, generation: int) -> sqlite3.Connection:
+        """Open the database, creating it or migrating it to the current format if needed.
+
+        Args:
+            generation: the generation for a new database.
+
+        Raises:
+            ConfigError: the file is not this node's database, or is damaged, or the disk is failing.
+        """
+        try:
+            check_restore_finished(self.path)
+            (self.path / RESTORE_MARKER).unlink(missing_ok=True)
+            delete_temporaries(self.path)
+            if not self.database.exists():
+                if self.database.is_symlink():
+                    raise ConfigError(
+                        f"data_dir: {self.database} is a symbolic link to {self.database.readlink()}, which does not "
+                        "exist. Mount or restore the target, or remove the link to start with an empty database"
+                    )
+                log = self.log
+                if log.exists():  # SQLite would read it as the log of the new database
+                    raise ConfigError(
+                        f"data_dir: {log} exists, but its {DATABASE} is missing; put the database back, or "
+                        "move the log away too"
+                    )
+                with new_database(self.database) as connection:
+                    connection.execute("BEGIN")
+                    schema.create_tables(connection, Head(cluster, node_id, generation))
+                    connection.execute("COMMIT")
+            head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id)
+            _shrink_pages(self.database)
+            connection = connect(self.database)
+            with _closed_on_failure(connection):
+                former = schema.migrate(connection)
+                if (head.cluster, head.node_id) != (cluster, node_id):
+                    connection.execute("BEGIN IMMEDIATE")
+                    schema.forget_members(connection)
+                    schema.write_head(connection, head._replace(cluster=cluster, node_id=node_id, restored=True))
+                    connection.execute("COMMIT")
+        except (OSError, sqlite3.Error) as error:
+            raise _unusable_error(self.path, error) from error
+        except (ValueError, KeyError, TypeError) as error:
+            raise unreadable_error("data_dir", self.database, error) from error
+        if former < schema.DISK_FORMAT:
+            logger = get_logger(node_id=node_id)
+            logger.info(
+                "data directory converted", path=str(self.path), former_format=former, format=schema.DISK_FORMAT
+            )
+        return connection
+
+    def verify_files(self) -> int:
+        """Check that the open files are still at their paths, so that the next start finds them. Returns their size.
+
+        Raises:
+            OSError: a file was removed or replaced, or the file system is now read-only.
+        """
+        total = 0
+        for path in (self.database, self.log):
+            try:
+                found = path.stat()
+            except FileNotFoundError:
+                found = None
+            if found is None or self._inodes.setdefault(path, (found.st_dev, found.st_ino)) != (
+                found.st_dev,
+                found.st_ino,
+            ):
+                raise FileNotFoundError(
+                    f"{path} was {'replaced' if found else 'removed'} while the node runs; put it back, or save the "
+                    "node's data with `gossip-grpc backup` before you restart it"
+                )
+            total += found.st_size
+            if path is self.log:
+                self.log_bytes = found.st_size
+            else:
+                self.database_modified_at = found.st_mtime_ns
+        if is_mounted_read_only(self.database):
+            raise PermissionError(f"{self.path} is mounted read-only; mount it writable")
+        return total
+
+
+@contextlib.contextmanager
+def new_file(path: Path) -> Iterator[Path]:
+    """Yield a temporary file, which replaces `path` atomically and durably at the end of the block."""
+    new = create_temporary(path.parent)
+    try:
+        yield new
+        sync_path(new)
+        new.replace(path)
+        sync_path(path.parent)
+    finally:
+        new.unlink(missing_ok=True)
+
+
+@contextlib.contextmanager
+def new_database(path: Path) -> Iterator[sqlite3.Connection]:
+    """Create a database atomically: it appears at `path` only when it is complete."""
+    with new_file(path) as new, contextlib.closing(sqlite3.connect(new, isolation_level=None)) as connection:
+        connection.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        yield connection
+
+
+def _shrink_pages(path: Path) -> None:
+    """Atomically replace a database that has larger pages with a copy. If that fails, the database remains in use."""
+    if path.is_symlink() or path.stat().st_size > _MAX_REWRITTEN_BYTES:
+        return
+    with contextlib.closing(connect_to_read(path)) as source:
+        if _page_size(source) <= PAGE_BYTES:
+            return
+    with contextlib.suppress(OSError, sqlite3.Error), new_database(path) as copy:
+        shutil.copymode(path, copy.execute("PRAGMA database_list").fetchone()[2])
+        with contextlib.closing(connect(path)) as source:
+            source.backup(copy)
+        set_journal_mode(copy, "delete")
+        copy.execute(f"PRAGMA page_size = {PAGE_BYTES}")
+        copy.execute("VACUUM")
+        if wal_path(path).exists():  # SQLite would apply it to the copy
+            raise FileExistsError("another process has the database open")
+
+
+def _page_size(connection: sqlite3.Connection) -> int:
+    return int(connection.execute("PRAGMA page_size").fetchone()[0])
+
+
+def create_temporary(directory: Path) -> Path:
+    """Create an empty file that only this user can read. In a data directory, the next start deletes it."""
+    path = directory / f".gossip-grpc-{secrets.token_hex(8)}.tmp"
+    path.touch(mode=0o600, exist_ok=False)
+    return path
+
+
+def delete_temporaries(directory: Path) -> None:
+    """Delete the files from `create_temporary`, which an interrupted backup or restore has left."""
+    for path in directory.iterdir():
+        if _TEMPORARY.fullmatch(path.name):
+            path.unlink()
+
+
+def check_restore_finished(directory: Path) -> None:
+    """Reject a directory whose restore has not finished, because a node would serve it as an empty cluster.
+
+    Raises:
+        NotNowError: a restore is running, or was interrupted.
+    """
+    marker = directory / RESTORE_MARKER
+    if os.path.lexists(marker) and not os.path.lexists(directory / DATABASE):
+        raise NotNowError(
+            f"data_dir: a restore into {directory} has not finished. Wait for it, or run `gossip-grpc restore` again. "
+            f"To start without the backup's data, delete {marker}"
+        )
+
+
+def create_directory(path: Path) -> None:
+    """Create a data directory and its parents if they are missing, so that they survive a power failure."""
+    missing = [each for each in (path, *path.parents) if not each.exists()]
+    path.mkdir(mode=0o700, parents=True, exist_ok=True)
+    for created in missing:
+        sync_parent(created)
+
+
+def wal_path(database: Path, suffix: str = "-wal") -> Path:
+    """The path of a database's write-ahead log. SQLite keeps it next to the target of a symbolic link."""
+    return Path(os.path.realpath(database) + suffix)
+
+
+def sync_parent(path: Path) -> None:
+    """Fsync the parent directory of a path that the user chose, unless that directory does not support it."""
+    try:
+        sync_path(path.absolute().parent)
+    except OSError as error:  # write-only directories, and some network file systems
+        if error.errno not in (errno.EACCES, errno.EINVAL, errno.ENOTSUP):
+            raise
+
+
+def connect(path: Path) -> sqlite3.Connection:
+    """Open a connection for writing, whose commits are durable when they return."""
+    connection = sqlite3.connect(path, isolation_level=None, check_same_thread=False, timeout=10)
+    with _closed_on_failure(connection):
+        set_journal_mode(connection, "wal")
+        connection.execute("PRAGMA synchronous = FULL")
+        connection.execute("PRAGMA fullfsync = ON")  # flushes the drive's cache on macOS, and has no effect elsewhere
+        # A statement with many rows has a journal of its own, and a container may have no directory for that file.
+        connection.execute("PRAGMA temp_store = MEMORY")
+    return connection
+
+
+@contextlib.contextmanager
+def _closed_on_failure(connection: sqlite3.Connection) -> Iterator[None]:
+    """Close the connection on an error. Otherwise it would hold its locks while the exception is referenced."""
+    try:
+        yield
+    except BaseException:
+        connection.close()
+        raise
+
+
+def set_journal_mode(connection: sqlite3.Connection, mode: str) -> None:
+    """Set the journal mode to `wal` or `delete`. SQLite reports a refusal only in its result, so check that."""
+    (found,) = connection.execute(f"PRAGMA journal_mode = {mode}").fetchone()
+    if found != mode:
+        raise sqlite3.NotSupportedError(f"SQLite uses journal mode {found} instead of {mode}; use a local disk")
+
+
+def connect_to_read(path: Path) -> sqlite3.Connection:
+    """Open a read-only connection that changes no files, and is safe while a node is running."""
+    log, index = wal_path(path), wal_path(path, "-shm")
+    # Without a write-ahead log, no node is running. SQLite would then leave a new log behind, unless it is told that
+    # the file is immutable.
+    mode = "mode=ro" if log.exists() else "immutable=1"
+    # SQLite shares the log's index with other processes through a file. A snapshot of a killed node's volume may lack
+    # that file and be read-only. No other process uses it then, so SQLite can keep the index in memory.
+    is_exclusive = log.exists() and not index.exists() and not os.access(log.parent, os.W_OK)
+    uri = f"{sqlite_uri(path)}?{mode}{f'&vfs={SQLITE_VFS_WITHOUT_LOCKS}' if is_exclusive else ''}"
+    connection = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=10)
+    if is_exclusive:
+        connection.execute("PRAGMA locking_mode = EXCLUSIVE")
+    return connection
+
+
+def check_database(path: Path, name: str, *, cluster: str | None = None, node_id: str | None = None) -> Head:
+    """Check that a file is an intact gossip-grpc database, which belongs to the given node or is still unused.
+
+    Args:
+        name: the setting or argument to name in errors.
+        cluster: the cluster that it must belong to, unless it is unused; None for any.
+        node_id: the node that it must belong to, unless it is unused; None for any.
+
+    Raises:
+        ConfigError: the check failed.
+    """
+    header = _read_header(path, name)
+    if header == _MAGIC[: len(header)] or (header.startswith(_MAGIC) and len(header) < _HEADER_BYTES):
+        raise unreadable_error(name, path, f"it is truncated after {len(header)} bytes")
+    if not header.startswith(_MAGIC):
+        raise UnusableDatabaseError.create(f"{name}: {path} is not a gossip-grpc database", "move it away")
+    try:
+        with contextlib.closing(connect_to_read(path)) as connection:
+            (application,) = connection.execute("PRAGMA application_id").fetchone()
+            found = schema.version_of(connection)
+            if application != schema.APPLICATION_ID:
+                raise UnusableDatabaseError.create(f"{name}: {path} is another program's database", "move it away")
+            if found > schema.DISK_FORMAT:
+                raise ConfigError(
+                    f"{name}: {path} has format {found}, but this version of gossip-grpc supports only up to "
+                    f"{schema.DISK_FORMAT}; install the version that wrote it, or a newer one"
+                )
+            if found < 1:
+                raise unreadable_error(name, path, f"its format is {found}")
+            (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+            if verdict != "ok":
+                raise unreadable_error(name, path, verdict)
+            head = schema.read_head(connection)
+            is_unused = schema.is_unused(connection, head)
+    except (sqlite3.Error, ValueError) as error:
+        raise unreadable_error(name, path, error) from error
+    for field, expected in (("cluster", cluster), ("node_id", node_id)):
+        found = getattr(head, field)
+        if expected is not None and expected != found and not is_unused:
+            flag = field.replace("_", "-")
+            raise ConfigError(
+                f"{name}: {path} belongs to {field} {found!r}, but this node's is {expected!r}; set {field} to "
+                f"{found!r}, or give this node a directory of its own: to make one with this data, run "
+                f"`gossip-grpc restore {path} --data-dir NEW --{flag} {expected}`"
+            )
+    return head
+
+
+def unreadable_error(name: str, path: Path, error: object) -> ConfigError:
+    """Build the error for an unreadable database. It counts as damaged unless SQLite blames the disk or a lock."""
+    cause = getattr(error, "sqlite_errorname", "SQLITE_ERROR")  # Python's text decoding errors have no name
+    if isinstance(error, sqlite3.OperationalError) and cause != "SQLITE_ERROR":
+        return NotNowError(f"{name}: {describe_path_error(path, error)}")
+    detail = " ".join(str(error).split())
+    return UnusableDatabaseError.create(
+        f"{name}: {path} is damaged ({detail})",
+        "restore a backup, or move it away so that the node syncs its state from its peers",
+    )
+
+
+def _read_header(path: Path, name: str) -> bytes:
+    try:
+        with path.open("rb") as file:
+            return file.read(_HEADER_BYTES)
+    except OSError as error:
+        raise ConfigError(f"{name}: {describe_path_error(path, error)}") from error
+
+
+def _unusable_error(path: Path, error: OSError | sqlite3.Error) -> ConfigError:
+    """Build the error for an unusable data directory. Only a disk failure may clear up by itself."""
+    is_permanent = isinstance(error, FileExistsError | NotADirectoryError | PermissionError)
+    return (ConfigError if is_permanent else NotNowError)(f"data_dir: {describe_path_error(path, error)}")
+
+
+def describe_path_error(path: Path, error: OSError | sqlite3.Error) -> str:
+    """Describe why a path cannot be read or written."""
+    if isinstance(error, sqlite3.Error):
+        return f"{path} cannot be used: {describe_error(error)}"
+    if isinstance(error, FileExistsError | NotADirectoryError):
+        return f"{path} is a file, or is below one; choose a directory"
+    detail = (error.strerror or str(error)).lower()
+    if isinstance(error, FileNotFoundError):
+        return f"{path} cannot be opened: {detail}"
+    return f"{path} cannot be written to: {detail}; choose a directory with free space that this user can write to"
+
+
+def describe_error(error: Exception) -> str:
+    """Describe an SQLite or OS error for the user. An unexpected exception is shown as its repr."""
+    if not isinstance(error, sqlite3.Error | OSError):
+        return repr(error)
+    name = getattr(error, "sqlite_errorname", "")
+    if name == "SQLITE_FULL":
+        return "the disk is full; free up space"
+    if name.startswith("SQLITE_READONLY") or name == "SQLITE_CANTOPEN":
+        return f"it cannot be written to ({error}); mount it writable, or fix its permissions"
+    if name.startswith("SQLITE_IOERR"):
+        return f"the disk is failing ({name}: {error}); free up space, or check the system log"
+    return f"{error}" + (f" ({name})" if name else "")

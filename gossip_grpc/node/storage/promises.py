@@ -1,0 +1,85 @@
+"""Keeps a node's `Promise` in optional rows of the table `meta`, which older releases ignore.
+
+| row | content | known since |
+| --- | --- | --- |
+| `promise` | the holder, the range and the voters | 0.9.0 |
+| `held` | the position of the held group, and the node's standing | 0.10.0 |
+| `held_records` | the records of that group. They may be large, so only a change rewrites them | 0.10.0 |
+
+The first two also have the running time of their commit. If an older release has run since, the row is outdated.
+
+A rollback to 0.9.0 loses the held records, which may be an acknowledged write. So while there are any, older releases
+read the next generation from the disk (`Head.generation_offset`). A vote belongs to one generation, so no majority then
+relies on this voter until it has caught up.
+"""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+from base64 import b64decode, b64encode
+from typing import Any
+
+from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing
+from gossip_grpc.core.model.records import Kind, Lease, Origin, Record, value_of
+from gossip_grpc.node.storage.schema import Head
+
+_NO_PROMISE = Promise()
+_encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
+
+
+def add_promise(head: Head, promise: Promise) -> Head:
+    """Return the head for a commit, given one that has its running time."""
+    time, granted, held = head.running_milliseconds, promise[:4], (promise.held.position, promise.standing)
+    return head._replace(
+        promise="" if granted == _NO_PROMISE[:4] else _encode([time, *granted]),
+        held=_encode([time, *held]) if any(held) else "",
+        holding_milliseconds=time if promise.held.records else 0,
+    )
+
+
+def write_held_records(connection: sqlite3.Connection, records: tuple[Record, ...]) -> None:
+    """Replace the held records. Call this within the transaction that writes their position."""
+    connection.execute(
+        "INSERT OR REPLACE INTO meta VALUES ('held_records', ?)", (_encode(list(map(_to_row, records))),)
+    )
+
+
+def read_promise(connection: sqlite3.Connection, head: Head) -> Promise:
+    """Return the stored promise, without its outdated rows. A backup has none.
+
+    Raises:
+        ValueError: a row is damaged.
+    """
+    promise = _NO_PROMISE
+    try:
+        if fields := _decode_if_current(head.promise, head):
+            holder, floor, ceiling, (clock, *sets) = fields[1:]
+            current, former = (tuple(Origin(*origin) for origin in origins) for origins in sets)
+            promise = Promise(holder and Origin(*holder), floor, ceiling, SiteVoters(clock, current, former))
+        if fields := _decode_if_current(head.held, head):
+            position, standing = fields[1:]
+            (rows,) = connection.execute("SELECT value FROM meta WHERE name = 'held_records'").fetchone() or ["[]"]
+            held = Group(position, tuple(map(_from_row, json.loads(rows))))
+            promise = promise._replace(held=held, standing=Standing(standing))
+    except (ValueError, TypeError, LookupError):
+        raise ValueError(f"meta.promise or meta.held is damaged: {head.promise[:100]!r}, {head.held[:100]!r}") from None
+    return promise
+
+
+def _decode_if_current(text: str, head: Head) -> list[Any]:
+    fields = json.loads(text) if text and not head.restored else []
+    return fields if fields and fields[0] == head.running_milliseconds else []
+
+
+def _to_row(record: Record) -> list[object]:
+    value, lease = value_of(record), record.lease
+    encoded = [b64encode(value).decode()] if isinstance(value, bytes) else value
+    return [record.slot, *record.origin, record.sequence, record.clock, encoded, *(lease[1:] if lease else ())]
+
+
+def _from_row(row: list[Any]) -> Record:
+    key, node_id, generation, sequence, clock, encoded, *lease = row
+    value = b64decode(encoded[0]) if isinstance(encoded, list) else encoded
+    content = Lease(value, *lease) if lease else value
+    return Record(Kind.REGISTER, key, Origin(node_id, generation), sequence, clock, content)

@@ -1,0 +1,168 @@
+"""Reads and writes many rows of the table `records` at once. schema.py defines what a row contains.
+
+Python spends more time on binding or fetching a value than SQLite on storing it, even if the value is NULL. The writer
+thread also waits for the GIL after each statement. So a statement carries many rows, and only the columns in use.
+"""
+
+from __future__ import annotations
+
+import sqlite3
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from functools import lru_cache, partial
+from itertools import chain, islice
+from typing import Any
+
+from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
+from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
+from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage.schema import ClockOffsets, OriginTable, Row
+
+MAX_PARAMETERS = 4_096
+"""The most values in one statement, apart from those that all of its rows share."""
+
+_OLD_MAX_PARAMETERS = 512
+"""The same before SQLite 3.32, which allows 999 in all."""
+
+ENCODE_BATCH_SIZE = 4_096
+"""The records that are converted at a time, which bounds the memory of a large commit."""
+
+MAX_STATEMENT_BYTES = 256 << 10
+"""The approximate bytes of values in one statement. SQLite copies them, and keeps the copies with the statement."""
+
+_IS_PLAIN_VALUE = (
+    f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND value IS NOT NULL AND expires_at IS NULL "
+    "AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
+)
+_SELECT_PLAIN_VALUES = f"SELECT key, sequence, clock, value FROM records WHERE origin = ? AND {_IS_PLAIN_VALUE}"  # noqa: S608  constants
+_IS_EXPIRING_VALUE = (
+    f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND sequence > 0 AND clock > 0 AND ephemeral IS 0 "
+    "AND since IS NULL AND aging_since IS NULL AND expires_at IS NOT NULL AND lifetime IS NOT NULL "
+    "AND timer_end IS NOT NULL AND window_length IS NULL"
+)
+_SELECT_EXPIRING_VALUES = (
+    "SELECT key, sequence, clock, value, expires_at, lifetime, timer_end FROM records "  # noqa: S608  constants
+    f"WHERE origin = ? AND {_IS_EXPIRING_VALUE}"
+)
+
+_new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
+
+
+def read_all(
+    connection: sqlite3.Connection, origins: OriginTable, offsets: ClockOffsets
+) -> tuple[list[Record], list[StoredRecord]]:
+    """Return the current plain values, grouped by origin, and all other records.
+
+    Raises:
+        ValueError, KeyError, TypeError: a row is not a valid record of this version.
+    """
+    register = Kind.REGISTER
+    values: list[Record] = []
+    stored: list[StoredRecord] = []
+    (origin_id,) = connection.execute("SELECT min(origin) FROM records").fetchone()
+    while origin_id is not None:
+        origin, rows = origins.origin_of(origin_id), connection.execute(_SELECT_PLAIN_VALUES, (origin_id,))
+        values += (Record(register, key, origin, sequence, clock, value) for key, sequence, clock, value in rows)
+        stored += _decode_expiring_values(origin, connection.execute(_SELECT_EXPIRING_VALUES, (origin_id,)), offsets)
+        (origin_id,) = connection.execute("SELECT min(origin) FROM records WHERE origin > ?", (origin_id,)).fetchone()
+    stored += schema.read_records(
+        connection, origins, offsets, f"WHERE NOT ({_IS_PLAIN_VALUE} OR {_IS_EXPIRING_VALUE})"
+    )
+    return values, stored
+
+
+def _decode_expiring_values(origin: Origin, rows: Iterable[Row], offsets: ClockOffsets) -> Iterator[StoredRecord]:
+    """Like `schema.decode_row`, for the columns of `_SELECT_EXPIRING_VALUES`."""
+    register, in_slot, running = Kind.REGISTER, Area.SLOT, offsets.running
+    lifetimes: dict[int, int] = {}  # most keys share a few, and each integer takes 32 bytes
+    for key, sequence, clock, value, expires_at, lifetime, timer_end in rows:
+        lease = _new_tuple(Lease, (value, expires_at, False, lifetimes.setdefault(lifetime, lifetime)))
+        record = Record(register, key, origin, sequence, clock, lease)
+        yield _new_tuple(StoredRecord, (record, in_slot, None, timer_end - running))
+
+
+def insert_records(
+    connection: sqlite3.Connection, origins: OriginTable, stored: Iterable[StoredRecord], offsets: ClockOffsets
+) -> None:
+    """Insert or replace the rows that `schema.encode_row` gives. The records must have distinct dots."""
+    remaining, in_slot = iter(stored), Area.SLOT
+    while batch := list(islice(remaining, ENCODE_BATCH_SIZE)):
+        values: dict[Origin, list[Record]] = defaultdict(list)
+        rows: dict[Kind, list[Row]] = defaultdict(list)
+        for entry in batch:
+            record = entry.record
+            if type(record.content) in PLAIN_TYPES and entry.area is in_slot:
+                values[record.origin].append(record)
+            else:
+                rows[record.kind].append(schema.encode_row(entry, offsets, origins.ensure_id))
+        for records in values.values():
+            insert_run(connection, origins, KeyRun(records), offsets)
+        for similar in rows.values():
+            columns = zip(schema.RECORD_COLUMNS, zip(*similar, strict=True), strict=True)
+            insert_columns(
+                connection, {}, {name: column for name, column in columns if column.count(None) < len(column)}
+            )
+
+
+def insert_run(connection: sqlite3.Connection, origins: OriginTable, run: KeyRun, offsets: ClockOffsets) -> None:
+    """Insert or replace the rows of one origin's keys, column by column."""
+    records, timer_ends = run
+    shared = {"origin": origins.ensure_id(records[0].origin), "kind": int(Kind.REGISTER), "area": schema.IN_SLOT}
+    columns: dict[str, Sequence[object]] = {
+        "sequence": schema.pack_all([record.sequence for record in records]),
+        "clock": schema.pack_all([record.clock for record in records]),
+        "key": [record.slot for record in records],
+        "value": [record.content for record in records],
+    }
+    if timer_ends:
+        columns["value"], columns["expires_at"], _, columns["lifetime"] = zip(*columns["value"], strict=True)
+        columns["timer_end"] = [end + offsets.running for end in timer_ends]
+        shared["ephemeral"] = 0
+    insert_columns(connection, shared, columns)
+
+
+def insert_columns(
+    connection: sqlite3.Connection, shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]]
+) -> None:
+    """Insert or replace rows, given the values that they share and their other columns, which include `sequence`."""
+    statement = partial(_insert_statement, tuple(shared), tuple(columns))
+    longest = max(map(len, filter(None, columns.get("value", ()))), default=1)
+    _execute_in_parts(connection, statement, [*shared.values()], [*columns.values()], MAX_STATEMENT_BYTES // longest)
+
+
+def delete_records(connection: sqlite3.Connection, origins: OriginTable, sequences: Mapping[Origin, list[int]]) -> None:
+    """Delete the rows with these sequences, where they exist."""
+    for origin, removed in sequences.items():
+        _execute_in_parts(connection, _delete_statement, [origins.find_id(origin)], [schema.pack_all(sorted(removed))])
+
+
+def _execute_in_parts(
+    connection: sqlite3.Connection,
+    statement: Callable[[int], str],
+    shared: Sequence[object],
+    columns: Sequence[Sequence[object]],
+    max_rows: int = MAX_PARAMETERS,
+) -> None:
+    """Rows are padded to a power of two with the unused sequence 0, so that SQLite compiles few statements."""
+    is_old = connection.getlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER) < 2 * MAX_PARAMETERS
+    width = len(columns)
+    max_rows = min(max(max_rows, 1), (_OLD_MAX_PARAMETERS if is_old else MAX_PARAMETERS) // width)
+    part_size = width << (max_rows.bit_length() - 1)
+    values = chain.from_iterable(zip(*columns, strict=True))
+    while part := list(islice(values, part_size)):
+        rows = 1 << (len(part) // width - 1).bit_length()
+        connection.execute(statement(rows), [*shared, *part, *[0] * (rows * width - len(part))])
+
+
+@lru_cache
+def _delete_statement(rows: int) -> str:
+    return f"DELETE FROM records WHERE origin = ? AND sequence IN ({', '.join('?' * rows)})"  # noqa: S608  constants
+
+
+@lru_cache
+def _insert_statement(shared: tuple[str, ...], columns: tuple[str, ...], rows: int) -> str:
+    row = f"({', '.join('?' * len(columns))})"
+    return (
+        f"INSERT OR REPLACE INTO records ({', '.join(shared + columns)}) SELECT {'?, ' * len(shared)}* "  # noqa: S608  constants
+        f"FROM (VALUES {', '.join([row] * rows)}) WHERE column{columns.index('sequence') + 1}"
+    )

@@ -1,0 +1,22 @@
+"""Keeps the cluster's voters in an optional row of the table `meta`, which older releases ignore."""
+
+from __future__ import annotations
+
+import json
+import sqlite3
+
+from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.model.voters import Voters, VoterSet
+from gossip_grpc.node.storage.schema import Head
+
+
+def write_voters(connection: sqlite3.Connection, voters: Voters) -> None:
+    connection.execute("INSERT OR REPLACE INTO meta VALUES ('voters', ?)", (json.dumps(voters),))
+
+
+def read_voters(connection: sqlite3.Connection, head: Head) -> Voters:
+    """Return the stored voters; none if they come from a backup, or if an older release has run since."""
+    row = connection.execute("SELECT value FROM meta WHERE name = 'voters'").fetchone()
+    if row is None or head.restored or not 0 < head.running_milliseconds == head.voters_milliseconds:
+        return ()
+    return tuple(VoterSet(ballot, tuple(Origin(*one) for one in origins)) for ballot, origins in json.loads(row[0]))

@@ -1,0 +1,645 @@
+"""The client API over HTTP: the Connect protocol, gRPC-Web, and JSON lines for watching with curl.
+
+Connect: https://connectrpc.com/docs/protocol. gRPC-Web: PROTOCOL-WEB.md in grpc/grpc. A unary Connect call is a plain
+POST. Streams use envelopes: one byte of flags, a 4-byte length, and the message. The two protocols differ in their
+content types, their timeout header, and how they report the final status.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import base64
+import binascii
+import contextlib
+import itertools
+import json
+import time
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from dataclasses import dataclass, replace
+from functools import cache
+from typing import Any
+from urllib.parse import parse_qsl, quote
+
+from google.protobuf import descriptor_pool, json_format
+from google.protobuf.message import Message
+from google.rpc.status_pb2 import Status
+
+from gossip_grpc.common import parsing
+from gossip_grpc.common.responses import REASON, empty
+from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
+from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
+from gossip_grpc.node.server.access.admission import AdmissionControl
+from gossip_grpc.node.server.fairness.clients import CALL_BYTES, ClientTable
+from gossip_grpc.node.server.methods import (
+    MAX_DATA_REQUEST_BYTES,
+    MethodTable,
+    RpcMethod,
+    client_of,
+    slow_consumer_error,
+)
+from gossip_grpc.node.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
+from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
+from gossip_grpc.node.web import http
+from gossip_grpc.node.web.http import HttpExchange, TooLargeError
+from gossip_grpc.node.web.requests import UNSUPPORTED_CONDITION, FieldError, from_json, is_condition_name
+
+MAX_BODY_BYTES = 2 * MAX_DATA_REQUEST_BYTES
+"""The largest message that is read. It exceeds the gRPC limit because JSON is larger than protobuf."""
+
+THREAD_DECODE_MIN_BYTES = 65_536
+"""JSON messages of at least this size are decoded in a thread, so that they do not stall the event loop."""
+
+ABANDONED_AFTER = 1.0
+"""Seconds in the queue after which a call is dropped if its client has closed the connection. Some clients close their
+side as soon as they have sent the request, and still read the response.
+"""
+
+_COMPRESSED_FLAG, _CONNECT_END_FLAG, _GRPC_END_FLAG = 0x01, 0x02, 0x80
+
+CODES = {
+    1: ("canceled", 499),
+    2: ("unknown", 500),
+    3: ("invalid_argument", 400),
+    4: ("deadline_exceeded", 504),
+    5: ("not_found", 404),
+    6: ("already_exists", 409),
+    7: ("permission_denied", 403),
+    8: ("resource_exhausted", 429),
+    9: ("failed_precondition", 400),
+    10: ("aborted", 409),
+    11: ("out_of_range", 400),
+    12: ("unimplemented", 501),
+    13: ("internal", 500),
+    14: ("unavailable", 503),
+    15: ("data_loss", 500),
+    16: ("unauthenticated", 401),
+}
+"""The Connect name and HTTP status of each gRPC status code."""
+
+_TIME_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
+"""The units of the grpc-timeout header, in seconds."""
+
+
+class HttpCaller:
+    """The call context that servicers see for an HTTP request (see `methods.Caller`)."""
+
+    def __init__(self, exchange: HttpExchange, seconds: float | None = None) -> None:
+        self._exchange = exchange
+        self._end = None if seconds is None else exchange.received_at + seconds
+
+    def peer(self) -> str:
+        return f"http:{self._exchange.peer}"
+
+    def time_remaining(self) -> float | None:
+        return None if self._end is None else max(self._end - time.monotonic(), 0.0)
+
+    def reset_call(self) -> None:
+        """End the call at once, and drop its unsent responses."""
+        self._exchange.abort()
+
+    async def has_given_up(self) -> bool:
+        """Whether the deadline has passed, or the client has left, while the call was queued or the node stalled."""
+        now, received_at = time.monotonic(), self._exchange.received_at
+        is_late = self._end is not None and received_at < self._end < now
+        has_left = now - self._exchange.body_read_at > ABANDONED_AFTER and self._exchange.is_closed_by_client
+        return is_late or has_left or await self._exchange.is_abandoned(ABANDONED_AFTER)
+
+    def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]]:
+        return tuple(self._exchange.headers.items())
+
+    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
+        """Return no TLS identity, because this port asks for no client certificate."""
+        return {}
+
+
+@dataclass(frozen=True, slots=True)
+class _WireFormat:
+    """The encoding of a call's messages, selected by its content type.
+
+    Attributes:
+        envelopes: "connect", "grpc-web", or empty for a plain body.
+        base64: whether bodies are base64, for browsers that cannot read binary streams.
+        is_strict: whether misspelled fields are rejected, and other unknown fields get a warning.
+    """
+
+    media: str
+    is_json: bool
+    envelopes: str = ""
+    base64: bool = False
+    is_strict: bool = False
+
+    async def decode(self, exchange: HttpExchange, method: RpcMethod, raw: bytes) -> Message | bytes:
+        """Decode a JSON request, and name ignored fields in a response header. Protobuf is returned undecoded."""
+        if not self.is_json:
+            return raw
+        ignored: set[str] = set()
+        if len(raw) >= THREAD_DECODE_MIN_BYTES:
+            request = await asyncio.to_thread(self._from_json, method, raw, ignored)
+        else:
+            request = self._from_json(method, raw, ignored)
+        if ignored and method.request is kv_pb2.KeyValueServiceApplyRequest:  # the field may be meant as a condition
+            raise LocalError(f"Apply has no field {min(ignored)!r}, and ignores none; see docs/api.md")
+        if ignored:
+            exchange.add_warning(f"unknown fields were ignored: {', '.join(sorted(ignored))}")
+        return request
+
+    def _from_json(self, method: RpcMethod, raw: bytes, ignored: set[str]) -> Message:
+        try:
+            return from_json(
+                method.request, raw, is_strict=self.is_strict, is_write=_is_write(method.name), ignored=ignored
+            )
+        except FieldError as error:
+            raise LocalError(str(error), field=error.field) from None
+        except (json_format.ParseError, ValueError, RecursionError) as error:
+            name = method.request.DESCRIPTOR.name
+            why = (
+                "it is nested too deeply"
+                if isinstance(error, RecursionError)
+                else parsing.escape_controls(str(error)[:300])
+            )
+            raise LocalError(f"the request is not a valid {name} in JSON: {why}; see docs/api.md") from None
+
+    def encode(self, response: Message) -> bytes:
+        return _to_json(response).encode() if self.is_json else response.SerializeToString()
+
+
+_WIRE_FORMATS = {
+    form.media: form
+    for form in (
+        _WireFormat("application/json", is_json=True, is_strict=True),
+        _WireFormat("application/proto", is_json=False),
+        _WireFormat("application/connect+json", is_json=True, envelopes="connect"),
+        _WireFormat("application/connect+proto", is_json=False, envelopes="connect"),
+        _WireFormat("application/grpc-web+json", is_json=True, envelopes="grpc-web"),
+        _WireFormat("application/grpc-web+proto", is_json=False, envelopes="grpc-web"),
+        _WireFormat("application/grpc-web", is_json=False, envelopes="grpc-web"),
+        _WireFormat("application/grpc-web-text+proto", is_json=False, envelopes="grpc-web", base64=True),
+        _WireFormat("application/grpc-web-text", is_json=False, envelopes="grpc-web", base64=True),
+    )
+}
+
+_NDJSON_TYPE = "application/x-ndjson"
+"""The content type of a stream that was requested with plain JSON."""
+
+_NO_BUFFERING_HEADER = ("x-accel-buffering", "no")
+"""Disables response buffering in nginx, which would otherwise hold back the first 4 KiB."""
+
+KEEPALIVE_INTERVAL = 20.0
+"""Seconds after which an idle JSON lines stream gets a space, because proxies close idle streams. JSON allows
+whitespace before a value. Other streams get keepalives only on request.
+"""
+
+MAX_KEEPALIVE_BLANKS = 50_000
+"""Keepalive spaces per stream, enough for eleven idle days. Some readers limit a line to 64 KiB."""
+
+
+def _wire_format_of(exchange: HttpExchange) -> _WireFormat | None:
+    """Return the wire format of a request, or None if its content type is not supported."""
+    return _WIRE_FORMATS.get(exchange.headers.get("content-type", "").partition(";")[0].strip().lower())
+
+
+@dataclass(frozen=True, slots=True)
+class _StreamEncoder:
+    """Encodes the parts of a streamed response.
+
+    Attributes:
+        encode: encodes one response message.
+        end: encodes the final status.
+        keepalive: returns a part that clients ignore.
+        keepalive_interval: idle seconds before a keepalive is sent; None for no keepalives.
+    """
+
+    media: str
+    encode: Callable[[Message], bytes]
+    end: Callable[[Status], bytes]
+    keepalive: Callable[[], bytes]
+    keepalive_interval: float | None
+
+
+class JsonCalls:
+    """Serves the client API of one node over HTTP."""
+
+    def __init__(self, methods: MethodTable, clients: ClientTable | None = None) -> None:
+        self._methods = methods
+        self._clients = clients or ClientTable()
+        self._admission = AdmissionControl()
+        self._decoding = asyncio.Lock()
+
+    async def serve_in_turns(self, exchange: HttpExchange, route: http.Handler) -> None:
+        """Serve any request in its client's turns of the fair queue."""
+
+        async def serve() -> None:
+            await route(exchange)
+
+        with self._clients.open_call(HttpCaller(exchange), exchange.path) as call:
+            call.client.calls += 1
+            try:
+                call.check_capacity()
+            except LimitError as error:
+                await self.reject(exchange, error)
+            else:
+                await call.reserve_bytes(CALL_BYTES)
+                await call.run(serve())
+
+    async def reject(self, exchange: HttpExchange, error: ProtocolError, *, is_counted: bool = False) -> None:
+        """Send the error for a call that is not admitted, after the delay that slows its client down."""
+        caller = HttpCaller(exchange)
+        if not is_counted:
+            self._clients.count_failure(caller, error)
+        with self._clients.open_call(caller, exchange.path) as call:
+            await call.delay_rejection(caller)
+        await send_error(exchange, error)
+
+    async def admit(self, exchange: HttpExchange) -> bool:
+        """Authorize a request that is not an RPC. On failure, send the error and return False."""
+        try:
+            self._methods.admit(self._methods.find("/gossip.v1.ClusterService/GetStatus"), HttpCaller(exchange))
+        except ProtocolError as error:
+            await self.reject(exchange, error, is_counted=True)
+            return False
+        return True
+
+    async def handle_request(self, exchange: HttpExchange) -> None:
+        form = _wire_format_of(exchange)
+        if exchange.method != "POST" or form is None:
+            await _reject_unsupported(exchange)
+            return
+        if "connect-protocol-version" in exchange.headers:  # a generated client, which may know newer fields
+            form = replace(form, is_strict=False)
+        try:
+            method = self._methods.find(exchange.path)
+        except ProtocolError as error:
+            await send_error(exchange, error, 404)
+            return
+        try:
+            caller = HttpCaller(exchange, _parse_timeout(exchange.headers, form))
+            _check_encoding(exchange.headers, form)
+            self._methods.admit(method, caller)
+            if _is_write(method.name):
+                _check_unconditional(exchange, method.name)
+        except ProtocolError as error:
+            await self.reject(exchange, error, is_counted=True)
+            return
+        if form.envelopes:
+            await self._serve_enveloped(exchange, form, method, caller)
+        elif not (method.client_streaming or method.server_streaming):
+            await self._serve_unary(exchange, form, method, caller)
+        elif form.is_json and not method.client_streaming:
+            await self._serve_ndjson(exchange, form, method, caller)
+        else:
+            await _reject_unsupported(exchange)
+
+    async def _decode(self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, raw: bytes) -> Any:
+        """Decode a request. One thread at a time does so, since each takes the GIL away from the fair queue."""
+        if not form.is_json or len(raw) < THREAD_DECODE_MIN_BYTES:
+            return await form.decode(exchange, method, raw)
+        async with self._decoding:
+            return await form.decode(exchange, method, raw)
+
+    async def _serve_unary(
+        self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
+    ) -> None:
+        """Serve a unary call without envelopes."""
+        client, name = client_of(caller), self._clients.find_client(caller)
+        with contextlib.closing(Reservation(self._clients.responses, name, caller, method.name)) as reservation:
+            try:
+                async with _enforce_deadline(caller):
+                    with await self._admission.acquire_permit(client, name) as turn:
+                        raw = await turn.read_request(read_body(exchange))
+                        request = await self._decode(exchange, form, method, raw)
+                        await _check_waiting(caller)
+                        body = await self._methods.build_response(method.name, request, reservation, form.encode)
+            except (ProtocolError, _DeadlineExceededError) as error:
+                await send_error(exchange, error)
+            else:
+                await _write_counted(exchange.respond(200, body, [("content-type", form.media)]), body, reservation)
+
+    async def _serve_ndjson(
+        self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
+    ) -> None:
+        """Serve a server stream as one JSON object per line, for curl. An error is the last line."""
+        try:
+            longest = keepalive_interval_of(caller) or KEEPALIVE_INTERVAL
+            with await self._admission.acquire_permit(client_of(caller), self._clients.find_client(caller)) as turn:
+                request = await self._decode(exchange, form, method, await turn.read_request(read_body(exchange)))
+        except ProtocolError as error:
+            await send_error(exchange, error)
+            return
+        blanks = itertools.repeat(b" ", MAX_KEEPALIVE_BLANKS)
+        stream = _StreamEncoder(
+            _NDJSON_TYPE,
+            lambda response: form.encode(response) + b"\n",
+            lambda status: json.dumps({"error": _connect_error(status)}).encode() + b"\n" if status.code else b"",
+            lambda: next(blanks, b""),
+            longest,
+        )
+        await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
+
+    async def _serve_enveloped(
+        self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
+    ) -> None:
+        """Serve a call whose messages are in envelopes."""
+        client = client_of(caller)
+        requests = self._iter_requests(exchange, form, method)
+        kind: Any = method.response
+        nothing = _encode_envelope(form, 0, form.encode(empty(kind)))
+        try:
+            stream = _StreamEncoder(
+                form.media,
+                lambda response: _encode_envelope(form, 0, form.encode(response)),
+                lambda status: _encode_trailer(form, status),
+                lambda: nothing,
+                keepalive_interval_of(caller) if method.server_streaming else None,
+            )
+            if method.client_streaming:
+                async with self._admission.admit_stream(client, lasts=method.server_streaming):
+                    await self._send_responses(exchange, stream, method, requests, caller)
+                return
+            with await self._admission.acquire_permit(client, self._clients.find_client(caller)):
+                request = await _single_request(requests)
+        except ProtocolError as error:
+            await send_error(exchange, error)
+            return
+        await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
+
+    async def _send_in_turns(
+        self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
+    ) -> None:
+        """Like `_send_responses`, for a task of its own, which `serve_in_turns` does not cover."""
+        with self._clients.open_call(caller, exchange.path) as call:
+            if method.server_streaming:
+                call.start_stream()
+            sending = self._send_responses(exchange, stream, method, request, caller)
+            await call.run(sending, is_stream=method.server_streaming)
+
+    async def _send_responses(
+        self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
+    ) -> None:
+        """Send the responses of a call, followed by its status."""
+        reservation = Reservation(self._clients.responses, self._clients.find_client(caller), caller, method.name)
+        head = (200, [("content-type", stream.media), _NO_BUFFERING_HEADER])
+        has_begun = method.server_streaming  # a client stream gets its headers only after the whole request
+        if has_begun:
+            await exchange.start_response(*head)
+        end = Status()
+        with (
+            contextlib.closing(reservation),
+            KeepaliveTimer(stream.keepalive_interval, lambda: exchange.write_if_idle(stream.keepalive())) as silence,
+        ):
+            async with contextlib.aclosing(self._iter_responses(method, request, reservation, stream)) as responses:
+                async for data, response in responses:
+                    if not has_begun:
+                        has_begun = True
+                        await exchange.start_response(*head)
+                    if data is None:
+                        end = response
+                        break
+                    silence.record_activity()
+                    try:
+                        await _write_counted(exchange.write(data), data, reservation)
+                    except TimeoutError:
+                        end = status_of(slow_consumer_error(response, http.WRITE_TIMEOUT))
+                        break
+                    del data, response  # an idle stream must not keep them
+            await exchange.end_response(stream.end(end))
+            if reservation.size:  # the unread response still takes its room
+                with contextlib.suppress(TimeoutError):
+                    await exchange.wait_written()
+                exchange.abort()
+
+    async def _iter_responses(
+        self, method: RpcMethod, request: Any, reservation: Reservation, stream: _StreamEncoder
+    ) -> AsyncGenerator[tuple[bytes | None, Any], None]:
+        """Yield each response after its encoding, and finally the call's status after None."""
+        end, caller = Status(), reservation.caller
+        try:
+            if method.server_streaming:
+                reservation.bind_task()
+                async with contextlib.aclosing(self._methods.handle_stream(method.name, request, caller)) as source:
+                    while (response := await _next_response(source, caller)) is not None:
+                        yield reservation.encode(response, stream.media, stream.encode), response
+                        del response
+            else:
+                await _check_waiting(caller)
+                async with _enforce_deadline(caller):
+                    data = await self._methods.build_response(method.name, request, reservation, stream.encode)
+                yield data, None
+        except ProtocolError as error:
+            end = status_of(error)
+        except _DeadlineExceededError as error:
+            end = error.status
+        yield None, end
+
+    async def _iter_requests(self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod) -> AsyncIterator[Any]:
+        """Yield the messages of an enveloped request body."""
+        buffer = bytearray()
+        pieces = _read_base64_body(exchange) if form.base64 else exchange.iter_body()
+        async for piece in pieces:
+            buffer += piece
+            while len(buffer) >= 5:
+                size = int.from_bytes(buffer[1:5], "big")
+                if size > MAX_BODY_BYTES:
+                    raise _too_large(size, MAX_BODY_BYTES)
+                if len(buffer) < 5 + size:
+                    break
+                if buffer[0] & _COMPRESSED_FLAG:
+                    raise LocalError(
+                        "a message is compressed, but no header declares that; send it uncompressed",
+                        reason=Reason.INTERNAL,
+                    )
+                data = bytes(buffer[5 : 5 + size])
+                del buffer[: 5 + size]
+                yield await self._decode(exchange, form, method, data)
+        if buffer:
+            raise LocalError(f"the request ends within a message, after {len(buffer):,} of its bytes")
+
+
+class _DeadlineExceededError(Exception):
+    """The call has exceeded its caller's deadline."""
+
+    status = Status(code=4, message="the node did not respond before the caller's deadline")
+
+
+async def _write_counted(writing: Awaitable[None], data: bytes, reservation: Reservation) -> None:
+    """Write a response. If that fails, the response stays counted."""
+    if reservation.reserved or len(data) > FREE_RESPONSE_BYTES:
+        reservation.start_write(data)
+    await writing
+    reservation.end_write()
+
+
+async def _check_waiting(caller: HttpCaller) -> None:
+    """Drop a call whose caller has given up."""
+    if await caller.has_given_up():
+        raise _DeadlineExceededError
+
+
+@contextlib.asynccontextmanager
+async def _enforce_deadline(caller: HttpCaller) -> AsyncIterator[None]:
+    """Cancel the block when the caller's deadline passes."""
+    deadline = asyncio.timeout(caller.time_remaining())
+    try:
+        async with deadline:
+            yield
+    except TimeoutError:
+        if deadline.expired():
+            raise _DeadlineExceededError from None
+        raise
+
+
+async def _next_response(source: AsyncGenerator[Any, None], caller: HttpCaller) -> Any:
+    """Return the next response, or None at the end. The deadline applies here, and never interrupts a write."""
+    async with _enforce_deadline(caller):
+        return await anext(source, None)
+
+
+async def _single_request(requests: AsyncIterator[Any]) -> Any:
+    """Return the only message of a request stream, or raise LocalError."""
+    found = None
+    async for request in requests:
+        if found is not None:
+            raise LocalError("the call takes 1 message, and got more", reason=Reason.NOT_IMPLEMENTED)
+        found = request
+    if found is None:
+        raise LocalError("the call takes 1 message, and got none", reason=Reason.NOT_IMPLEMENTED)
+    return found
+
+
+async def read_body(exchange: HttpExchange, most: int = 0) -> bytes:
+    """Read the whole body. Raise LimitError if it exceeds `most` bytes, by default `MAX_BODY_BYTES`."""
+    most = most or MAX_BODY_BYTES
+    try:
+        return await exchange.read_body(most)
+    except TooLargeError:
+        raise _too_large(most + 1, most) from None
+
+
+async def _read_base64_body(exchange: HttpExchange) -> AsyncIterator[bytes]:
+    """Read and decode a base64 body."""
+    try:
+        yield base64.b64decode(await read_body(exchange), validate=True)
+    except binascii.Error as error:
+        raise LocalError(f"the request is not base64: {error}") from None
+
+
+def _too_large(size: int, most: int) -> LimitError:
+    return LimitError(
+        f"the message has at least {size:,} bytes; the limit is {most:,}. Split it into several calls",
+        reason=Reason.MESSAGE_LIMIT,
+    )
+
+
+def _to_json(message: Message) -> str:
+    return json_format.MessageToJson(message, indent=None, ensure_ascii=False)
+
+
+# Headers
+
+
+def _parse_timeout(headers: Mapping[str, str], form: _WireFormat) -> float | None:
+    """Return the call's timeout in seconds, or None."""
+    name = "grpc-timeout" if form.envelopes == "grpc-web" else "connect-timeout-ms"
+    text = headers.get(name)
+    if text is None:
+        return None
+    digits, unit = (text[:-1], _TIME_UNITS.get(text[-1:])) if name == "grpc-timeout" else (text, 1e-3)
+    if unit is None or not (digits.isascii() and digits.isdecimal() and len(digits) <= 10):
+        raise LocalError(f"the header {name} is {text[:40]!r}; expected an integer of up to 10 digits")
+    return int(digits) * unit
+
+
+@cache
+def _is_write(method: str) -> bool:
+    """Whether the method with this path may change something."""
+    descriptor = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
+    return bool(descriptor.GetOptions().Extensions[common_pb2.rule].retry != common_pb2.RETRY_READ_ONLY)
+
+
+def _check_unconditional(exchange: HttpExchange, method: str) -> None:
+    """Reject a write of keys whose headers or query ask for a condition, which it would otherwise ignore."""
+    if not method.startswith("/gossip.v1.KeyValueService/"):
+        return  # a proxy that counts or limits a browser's request passes on its headers and its query
+    for name in ("if-match", "if-none-match"):
+        if exchange.headers.get(name):
+            raise LocalError(f"the header {name} {UNSUPPORTED_CONDITION}")
+    for name, _ in parse_qsl(exchange.query):
+        if is_condition_name(name):
+            raise LocalError(f"the query parameter {name[:80]} {UNSUPPORTED_CONDITION}")
+
+
+def _check_encoding(headers: Mapping[str, str], form: _WireFormat) -> None:
+    """Reject compressed requests."""
+    name = {"": "content-encoding", "connect": "connect-content-encoding", "grpc-web": "grpc-encoding"}[form.envelopes]
+    encoding = headers.get(name, "identity")
+    if encoding not in ("identity", ""):
+        raise LocalError(
+            f"the header {name} is {encoding[:40]!r}, but only identity is supported; do not compress requests",
+            reason=Reason.NOT_IMPLEMENTED,
+        )
+
+
+# Responses
+
+
+def _encode_envelope(form: _WireFormat, flags: int, data: bytes) -> bytes:
+    whole = bytes([flags]) + len(data).to_bytes(4, "big") + data
+    return base64.b64encode(whole) if form.base64 else whole
+
+
+def _encode_trailer(form: _WireFormat, status: Status) -> bytes:
+    """Encode the final envelope of a stream."""
+    if form.envelopes == "connect":
+        return _encode_envelope(
+            form, _CONNECT_END_FLAG, json.dumps({"error": _connect_error(status)} if status.code else {}).encode()
+        )
+    lines = [f"grpc-status: {status.code}"]
+    if status.code:
+        lines.append(f"grpc-message: {quote(status.message, safe=' !#$&()*+,/:;=?@[]')}")
+        details = base64.b64encode(status.SerializeToString()).decode().rstrip("=")
+        lines.append(f"grpc-status-details-bin: {details}")
+        if reason := reason_of(status):
+            lines.append(f"{REASON}: {reason}")
+    return _encode_envelope(form, _GRPC_END_FLAG, "".join(f"{line}\r\n" for line in lines).encode())
+
+
+def _connect_error(status: Status) -> dict[str, Any]:
+    """Convert a status to a Connect error object."""
+    name, _ = CODES.get(status.code, CODES[2])
+    details = [
+        {
+            "type": detail.type_url.rpartition("/")[2],
+            "value": base64.b64encode(detail.value).decode().rstrip("="),
+            "debug": json_format.MessageToDict(detail),
+        }
+        for detail in status.details
+    ]
+    return {"code": name, "message": status.message, **({"details": details} if details else {})}
+
+
+async def send_error(exchange: HttpExchange, error: ProtocolError | _DeadlineExceededError, code: int = 0) -> None:
+    """Send an error in the call's wire format. No response may have been started.
+
+    Args:
+        code: overrides the HTTP status.
+    """
+    status = error.status if isinstance(error, _DeadlineExceededError) else status_of(error)
+    form = _wire_format_of(exchange)
+    if form is not None and form.envelopes:
+        await exchange.respond(200, _encode_trailer(form, status), [("content-type", form.media)])
+        return
+    if isinstance(error, LimitError) and error.reason in RETRY_SECONDS:
+        exchange.extra_headers.append(("retry-after", str(RETRY_SECONDS[error.reason])))
+    body = json.dumps(_connect_error(status), ensure_ascii=False).encode()
+    await exchange.respond(code or CODES.get(status.code, CODES[2])[1], body, [("content-type", "application/json")])
+
+
+async def _reject_unsupported(exchange: HttpExchange) -> None:
+    """Explain the supported method and content types in plain text, since the caller is probably a person."""
+    text = f"call {exchange.path} with POST and one of these content types: {', '.join(_WIRE_FORMATS)}\n"
+    headers = [
+        ("content-type", "text/plain; charset=utf-8"),
+        ("accept-post", ", ".join(_WIRE_FORMATS)),
+        ("allow", "POST"),
+    ]
+    await exchange.respond(415 if exchange.method == "POST" else 405, text.encode(), headers)

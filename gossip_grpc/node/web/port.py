@@ -1,0 +1,315 @@
+"""Routing and access control of a node's HTTP port.
+
+The port opens before the node loads its disk, so that health probes work from the start. The API and the metrics are
+served only between `open` and `close`.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import re
+import socket
+from collections.abc import Awaitable, Callable, Mapping
+from functools import partial
+from typing import Any
+from urllib.parse import urlsplit
+
+from gossip_grpc.errors import LocalError, NotNowError, NotReadyError, Reason
+from gossip_grpc.node.discovery.registry import Registry
+from gossip_grpc.node.server.access.certificates import Certificates
+from gossip_grpc.node.server.diagnostics.health import Health
+from gossip_grpc.node.server.methods import MethodTable
+from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.web.calls import JsonCalls, send_error
+from gossip_grpc.node.web.comparison import ClusterComparison
+from gossip_grpc.node.web.http import HttpExchange, HttpListener
+from gossip_grpc.node.web.metrics import Metrics
+from gossip_grpc.node.web.page import Overview, StaticFiles
+from gossip_grpc.node.web.targets import ScrapeTargets
+from gossip_grpc.process.config import Config, addresses
+from gossip_grpc.process.runtime.sockets import listening_socket
+from gossip_grpc.process.runtime.tasks import TaskFailures, TaskSupervisor
+from gossip_grpc.process.security.access import token_hash
+
+STOP_GRACE = 0.5
+"""Seconds that running calls get to finish at shutdown."""
+
+_METHOD = re.compile(r"/[\w.]+\.\w+/\w+", re.ASCII)
+"""The path of a method, such as `/gossip.v1.KeyValueService/Put`."""
+
+OVERVIEW, COMPARISON, TARGETS = "/overview", "/comparison", "/sd/prometheus"
+_API_PATHS = {OVERVIEW: ("POST",), COMPARISON: ("POST",), TARGETS: ("GET", "HEAD", "POST")}
+"""Paths that are authorized like RPCs but are not RPCs, with their HTTP methods: the web UI's extra endpoints, and
+Prometheus service discovery.
+"""
+
+_PROBES = frozenset({"/livez", "/startupz", "/readyz"})
+"""Paths that never wait in the fair queue, because a late response would get a busy node restarted."""
+
+TEXT = ("content-type", "text/plain; charset=utf-8")
+
+
+class HttpPort:
+    """Serves `http_listen` for one run of a node.
+
+    Raises:
+        NotNowError: the address cannot be bound.
+        ConfigError: `http_tls` is set, and the certificate cannot be loaded.
+    """
+
+    def __init__(
+        self, config: Config, certificates: Certificates, background: TaskSupervisor, health: Callable[[], Health]
+    ) -> None:
+        address, self._tls_mode, start_tls = config.http_listen, config.http_tls, None
+        if self._tls_mode != "off" and (credentials := certificates.clients or certificates.peers):
+            from gossip_grpc.process.security.tls_sessions import TlsSessions  # noqa: PLC0415  slow to import
+
+            start_tls = TlsSessions(credentials).start_session
+        self._health = health
+        self._background = background
+        bound = _bind_socket(address)
+        self.address = addresses.join(addresses.parse(address).host, bound.getsockname()[1])
+        self._listener = HttpListener(
+            bound, self._serve_request, partial(background.report_failure, "answering HTTP"), start_tls
+        )
+        self._metrics: Metrics | None = None
+        self._calls: JsonCalls | None = None
+        self._api_routes: dict[str, Callable[[HttpExchange], Awaitable[None]]] = {}
+        self._files = StaticFiles()
+        self._active_calls: set[asyncio.Task[Any]] = set()
+        self._names: set[str] = set()
+        self._origins: frozenset[str] = frozenset()
+        self._requires_key_token = True
+        self._tokens: Callable[[], tuple[str, ...]] = tuple
+        self._routes: dict[str, Callable[[HttpExchange], Awaitable[None]]] = {
+            "/livez": self._handle_livez,
+            "/startupz": self._handle_startupz,
+            "/readyz": self._handle_readyz,
+            "/metrics": self._handle_metrics,
+        }
+
+    @property
+    def metrics(self) -> Metrics | None:
+        """The node's metrics, while it runs."""
+        return self._metrics
+
+    async def start(self) -> None:
+        self._background.failures.setdefault("answering HTTP", TaskFailures())
+        await self._listener.start()
+
+    def open(self, node: RunningNode, methods: MethodTable, registry: Registry) -> None:
+        """Start serving the API and the metrics."""
+        self._metrics = Metrics(node, methods, registry)
+        self._calls = JsonCalls(methods, node.clients)
+        self._requires_key_token = _requires_transport_identity(node)
+        clients = node.certificates.clients
+        self._tokens = lambda: clients.current.tokens if clients else ()
+        self._origins = frozenset(filter(None, node.config.http_origins.split(",")))
+        hosts = (node.peer_address, self.address)
+        self._names = {*(addresses.parse(host).host for host in hosts), socket.gethostname().lower()}
+        self._metrics.start_observing()
+        self._api_routes = {
+            OVERVIEW: Overview(node, methods).handle_request,
+            COMPARISON: ClusterComparison(node, methods).handle_request,
+            TARGETS: ScrapeTargets(node.engine, methods).handle_request,
+        }
+
+    async def close(self) -> None:
+        """Stop serving the API and the metrics. Running calls get `STOP_GRACE` seconds to finish."""
+        self._metrics = self._calls = None
+        if self._active_calls:
+            await asyncio.wait(self._active_calls, timeout=STOP_GRACE)
+
+    async def stop(self) -> None:
+        await self._listener.stop()
+
+    async def _serve_request(self, exchange: HttpExchange) -> None:
+        if self._calls is None or exchange.path in _PROBES:
+            await self._route_request(exchange)
+        else:
+            await self._calls.serve_in_turns(exchange, self._route_request)
+
+    async def _route_request(self, exchange: HttpExchange) -> None:
+        if exchange.path not in self._routes and self._lacks_tls(exchange):
+            advice = "this port serves only health checks and metrics without TLS; use https:// instead of http://"
+            await send_error(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
+            return
+        if self._origins:
+            exchange.extra_headers.append(("vary", "origin"))
+        if exchange.headers.get("origin") in self._origins and await self._handle_cors(exchange):
+            return
+        path = exchange.path
+        if _METHOD.fullmatch(path):
+            await self._handle_call(exchange)
+            return
+        allowed = _API_PATHS.get(path, ("GET", "HEAD"))
+        route = self._files.handle_request if path in self._files else self._routes.get(path)
+        if path in _API_PATHS:
+            route = self._handle_call
+        if route is None:
+            await respond_text(exchange, 404, f"{path} was not found; see {', '.join(['/', *self._routes])}")
+        elif exchange.method not in allowed:
+            exchange.extra_headers.append(("allow", ", ".join(allowed)))
+            await respond_text(exchange, 405, f"{path} requires {allowed[0]}")
+        else:
+            await route(exchange)
+
+    def _lacks_tls(self, exchange: HttpExchange) -> bool:
+        """Whether a request came without the TLS that `http_tls` requires of its client."""
+        if self._tls_mode == "off" or exchange.is_encrypted:
+            return False
+        return self._tls_mode == "on" or not _is_loopback(exchange.peer)
+
+    async def _handle_cors(self, exchange: HttpExchange) -> bool:
+        """Add CORS headers for an allowed origin. Respond to a preflight request, and return whether it was one."""
+        headers = exchange.headers
+        exchange.extra_headers += [
+            ("access-control-allow-origin", headers["origin"]),
+            ("access-control-expose-headers", "grpc-status, grpc-message, grpc-status-details-bin"),
+        ]
+        if exchange.method != "OPTIONS" or "access-control-request-method" not in headers:
+            return False
+        allowed = [
+            ("access-control-allow-methods", "POST"),
+            ("access-control-allow-headers", headers.get("access-control-request-headers", "")),
+            ("access-control-max-age", "7200"),
+        ]
+        await exchange.respond(200, b"", allowed)
+        return True
+
+    # Calls
+
+    async def _handle_call(self, exchange: HttpExchange) -> None:
+        if self._calls is None:
+            await send_error(
+                exchange, NotReadyError(f"the node {self._health().description}; retry, or use another node")
+            )
+            return
+        if self._requires_key_token and not self._has_key(exchange.headers):
+            advice = (
+                "this node requires authentication: send a token as `authorization: Bearer TOKEN`. Use the output "
+                "of `gossip-grpc key token`; other tokens need --access-file"
+            )
+            await self._calls.reject(exchange, LocalError(advice, reason=Reason.UNAUTHENTICATED))
+            return
+        origin = self._origin_of(exchange)
+        if self._is_foreign(origin, exchange):
+            remedy = (
+                "for the node's own web UI, make the proxy forward the Host header with its port (nginx: "
+                "`proxy_set_header Host $http_host;`)"
+                if self._is_own(_host_of(origin))
+                else "open the node's web UI by its IP address or as localhost"
+            )
+            advice = f"a web page of {origin[:200]} may not call this node; {remedy}, or add it to http_origins"
+            await self._calls.reject(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
+            return
+        task = asyncio.current_task()
+        assert task is not None  # noqa: S101 - asyncio creates one per connection
+        self._active_calls.add(task)
+        guarded = self._api_routes.get(exchange.path)
+        try:
+            if guarded is None:
+                await self._calls.handle_request(exchange)
+            elif await self._calls.admit(exchange):
+                await guarded(exchange)
+        finally:
+            self._active_calls.discard(task)
+
+    def _has_key(self, headers: Mapping[str, str]) -> bool:
+        """Return whether the request has the cluster key's token, which grants the same access as the key."""
+        scheme, _, token = headers.get("authorization", "").partition(" ")
+        given = token_hash(token.strip())
+        return scheme.lower() == "bearer" and given in map(token_hash, self._tokens())
+
+    def _origin_of(self, exchange: HttpExchange) -> str:
+        """Return the origin of the web page that sent a request; empty if it did not come from a browser.
+
+        Browsers send Origin with every POST, but not with a same-origin GET. On a loopback port any such GET may
+        therefore come from a page, so its Host counts as the origin. Other local clients pass because they use the IP
+        address.
+        """
+        headers = exchange.headers
+        asked_here = exchange.method != "POST" and addresses.parse(self.address).is_loopback
+        return headers.get("origin", f"http://{headers.get('host', '')}" if asked_here else "")
+
+    def _is_foreign(self, origin: str, exchange: HttpExchange) -> bool:
+        """Return whether an origin is neither this node's own nor listed in `http_origins`."""
+        if not origin or origin in self._origins:
+            return False
+        host = exchange.headers.get("host", "").lower()
+        # With TLS, the browser has checked the name against the certificate, which rules out DNS rebinding.
+        return _host_of(origin) != host or not (exchange.is_encrypted or self._is_own(host))
+
+    def _is_own(self, host: str) -> bool:
+        """Return whether a host is safe from DNS rebinding: an IP address, localhost, or one of this node's names."""
+        name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
+        return addresses.is_ip(name.strip("[]")) or name in self._names | {"localhost"}
+
+    # Health
+
+    async def _handle_livez(self, exchange: HttpExchange) -> None:
+        """Respond with 200, which proves that the event loop runs. A restart would fix no other problem."""
+        await respond_text(exchange, 200, "the node is alive")
+
+    async def _handle_startupz(self, exchange: HttpExchange) -> None:
+        health = self._health()
+        await respond_text(
+            exchange,
+            200 if health.started else 503,
+            "the node has started" if health.started else f"the node {health.description}",
+        )
+
+    async def _handle_readyz(self, exchange: HttpExchange) -> None:
+        health = self._health()
+        if health.ready and self._calls is None:
+            await respond_text(exchange, 503, "the node is opening its HTTP API")
+        elif health.ready and health.drain_reason and "exclude=disk" not in exchange.query.split("&"):
+            await respond_text(exchange, 503, f"the node {health.drain_reason}, and another member accepts writes")
+        else:
+            await respond_text(exchange, 200 if health.ready else 503, f"the node {health.description}")
+
+    # Metrics
+
+    async def _handle_metrics(self, exchange: HttpExchange) -> None:
+        if self._metrics is None:
+            await respond_text(exchange, 503, f"metrics are unavailable: the node {self._health().description}")
+            return
+        body, form = self._metrics.render(exchange.headers.get("accept", ""))
+        await exchange.respond(200, body, [("content-type", form)])
+
+
+async def respond_text(exchange: HttpExchange, status: int, text: str) -> None:
+    """Respond with one line of plain text."""
+    await exchange.respond(status, f"{text}\n".encode(), [TEXT])
+
+
+def _requires_transport_identity(node: RunningNode) -> bool:
+    """Return whether the client port relies on client certificates or Unix socket permissions, which HTTP lacks."""
+    certificates = node.certificates
+    if certificates.clients is not None:
+        return certificates.clients_have_certificates
+    return certificates.access is None and addresses.is_socket(node.config.client_listen)
+
+
+def _is_loopback(peer: str) -> bool:
+    """Whether a client's HOST:PORT is on this machine. A listener on `::` sees IPv4 clients as mapped addresses."""
+    host = peer.rpartition(":")[0].strip("[]").removeprefix("::ffff:")
+    return host == "::1" or host.startswith("127.")
+
+
+def _host_of(origin: str) -> str:
+    """Return an origin's HOST or HOST:PORT; empty if it has none."""
+    try:
+        return urlsplit(origin).netloc.lower()
+    except ValueError:
+        return ""
+
+
+def _bind_socket(address: str) -> socket.socket:
+    try:
+        return listening_socket(*addresses.parse(address), socket.SOCK_STREAM)
+    except OSError as error:
+        raise NotNowError(
+            f"http_listen: cannot listen on {address}: {error.strerror or error}; choose another address, or stop "
+            "the process that uses it"
+        ) from None

@@ -1,0 +1,79 @@
+"""Finds what looks like a setting and has no effect. These are warnings, because such a node has always started."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Collection, Iterator, Mapping
+from typing import Any
+
+from gossip_grpc.common import parsing
+from gossip_grpc.process.config.rules import format_value
+
+_Values = Mapping[str, Any]
+
+_REQUIREMENTS: Mapping[str, tuple[str, Callable[[_Values], object]]] = {
+    "http_tls": ("without http_listen", lambda values: values["http_listen"]),
+    "http_origins": ("without http_listen", lambda values: values["http_listen"]),
+    "dns_domain": ("without dns_listen", lambda values: values["dns_listen"]),
+    "history_max_bytes": ("without history_prefixes", lambda values: values["history_prefixes"]),
+    "history_retention": ("without history_prefixes", lambda values: values["history_prefixes"]),
+    "stay_retired": ("without data_dir", lambda values: values["data_dir"]),
+    "bootstrap_alone": ("without join", lambda values: values["join"]),
+    "client_acceptors": ("with client_engine nghttp2", lambda values: values["client_engine"] == "grpcio"),
+    "client_tls": (
+        "unless cluster_key_file would secure the client port",
+        lambda values: values["cluster_key_file"] and not values["client_tls_cert"],
+    ),
+    "insecure": (
+        "with cluster_key_file, which keeps TLS on",
+        lambda values: not values["cluster_key_file"] or values["client_tls"] == "off",
+    ),
+}
+"""By setting: when it has no effect, and the test for whether it has one."""
+
+_CLIENT_VARIABLES = {
+    "GOSSIP_TLS_CERT": "client_tls_cert",
+    "GOSSIP_TLS_KEY": "client_tls_key",
+    "GOSSIP_TLS_CA": "client_tls_ca",
+    "GOSSIP_TOKEN": "access_file",
+    "GOSSIP_TOKEN_FILE": "access_file",
+}
+"""The variables of clients that seem to secure a node, and the settings that do."""
+
+
+def list_unmet_requirements(values: _Values, changed: Mapping[str, str]) -> Iterator[str]:
+    """Yield a warning for each setting that needs another one. `changed` has the sources of the user's own values."""
+    for name, (condition, has_effect) in _REQUIREMENTS.items():
+        if name in changed and not has_effect(values):
+            yield f"{name} ({changed[name]}): has no effect {condition}"
+
+
+def list_misplaced_settings(tags: Mapping[str, object], source: str, values: _Values) -> Iterator[str]:
+    """Yield a warning for each tag that is named like a setting, unless the setting has the same value."""
+    is_file = source.startswith("file ")
+    for tag, value in tags.items():
+        word = str(tag).lower()
+        name = _find_setting(word.removeprefix("gossip_"), values)
+        # Only a file makes a tag by accident. Elsewhere, a plain word such as `cluster` is meant as one.
+        if name and values[name] != value and (is_file or "_" in word):
+            advice = "move the line above [tags]" if is_file else f"set {name} itself"
+            yield f"tags ({source}): {format_value(tag)} is a tag here, and does not set {name}; to set it, {advice}"
+
+
+def list_ignored_variables(environ: Mapping[str, str], values: _Values) -> Iterator[str]:
+    """Yield a warning for each variable that seems to configure the node, and does not."""
+    is_secured = values["cluster_key_file"] or values["client_tls_cert"] or values["access_file"]
+    for variable in sorted(filter(environ.get, environ)):
+        prefix, found, rest = variable.upper().replace("-", "_").replace(".", "_").partition("GOSSIP_")
+        if variable in _CLIENT_VARIABLES and not is_secured:
+            advice = f"to secure the node, set {_CLIENT_VARIABLES[variable]}"
+            yield f"{variable} (environment): only clients read this variable; {advice}"
+        elif found and prefix in ("", "DEFAULT_") and (name := _find_setting(rest.lower(), values)):
+            meant = f"{prefix}GOSSIP_{name.upper()}"
+            if variable != meant and meant not in environ:
+                yield f"{variable} (environment): has no effect; did you mean {meant}?"
+
+
+def _find_setting(word: str, names: Collection[str]) -> str:
+    """Return the setting that a word spells. One typo from a short name such as `zone` is too often another word."""
+    long_names = [name for name in names if "_" in name and name != "node_id"]
+    return word if word in names else parsing.find_misspelled(word, long_names)

@@ -1,5 +1,0 @@
-"""Declares the web UI's files to PyInstaller."""  # noqa: N999  PyInstaller chooses the name
-
-from pathlib import Path
-
-datas = [(str(Path(__file__).parent / "assets"), "gossip_grpc/web/assets")]

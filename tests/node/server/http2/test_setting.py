@@ -1,0 +1,133 @@
+"""The setting `client_engine`, and a daemon that uses it."""
+
+import asyncio
+import contextlib
+import itertools
+import re
+import ssl
+import sys
+import tomllib
+from unittest.mock import patch
+
+import grpc
+import pytest
+
+from gossip_grpc import AsyncClient, Node
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.node.embedding.bare_node import BareNode
+from gossip_grpc.node.server.access import certificates
+from gossip_grpc.process.config import node_settings
+from gossip_grpc.process.security import ClusterKeyFile
+from gossip_grpc.process.security.cluster_key import new_key
+from tests.node.server.http2.frames import KV, put
+from tests.support.engines import ENGINES, SELECT_FOR_EMBEDDED
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE, NodeProcess, cluster
+from tests.support.releases import ROOT
+
+
+@pytest.mark.parametrize("name", ENGINES)
+async def test_the_status_names_the_engine_that_serves_a_daemon(name):
+    async with BareNode(config(client_engine=name)) as node, AsyncClient(node.client_address) as client:
+        assert (await client.status()).client_engine == name
+
+
+async def test_an_embedded_node_keeps_grpcio(monkeypatch):
+    monkeypatch.setattr(Node, "_select_client_engine", SELECT_FOR_EMBEDDED)
+    async with Node(config(client_engine="nghttp2")) as node:
+        assert (await node.status()).client_engine == "grpcio"
+
+
+async def test_without_the_extra_the_start_fails_with_the_command_that_installs_it(monkeypatch, tmp_path):
+    for name in [name for name in sys.modules if name.startswith("gossip_grpc.node.server.transport.http2.")]:
+        if name.endswith(("listener", "connection", "session")):
+            monkeypatch.delitem(sys.modules, name)
+    monkeypatch.setitem(sys.modules, "ngh2", None)
+    [pin] = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["nghttp2"]
+    with pytest.raises(ConfigError, match=f"`pip install {pin}`"):
+        await BareNode(config(client_engine="nghttp2", data_dir=str(tmp_path / "data"))).start()
+    assert not (tmp_path / "data").exists()
+    assert f"\n{pin} " in (ROOT / "deploy/requirements.txt").read_text()
+    async with BareNode(config()):
+        pass
+
+
+@pytest.mark.parametrize("variable", ["DEFAULT_GOSSIP_CLIENT_ENGINE"])
+def test_without_the_extra_a_deployments_default_falls_back_with_a_warning(monkeypatch, variable):
+    monkeypatch.setitem(sys.modules, "ngh2", None)
+    environ = {variable: "nghttp2"}
+    loaded = node_settings.load(flags={}, environ=environ, file=None)
+    assert (loaded.config.client_engine, "the extra nghttp2 is missing" in str(loaded.warnings)) == ("grpcio", True)
+    demanded = node_settings.load(flags={}, environ=environ | {"GOSSIP_CLIENT_ENGINE": "nghttp2"}, file=None)
+    assert demanded.config.client_engine == "nghttp2"
+
+
+async def test_no_listener_reloads_files_that_the_engine_cannot_load(nghttp2, monkeypatch, tmp_path):
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    for name in ("old", "key"):
+        (tmp_path / name).touch(0o600)
+    (key := tmp_path / "key").write_text(new_key())
+    (old := tmp_path / "old").write_text(key.read_text())
+
+    async def read_problems(key_file):
+        async with AsyncClient(node.client_address, security=ClusterKeyFile(str(key_file))) as client:
+            return str((await client.status()).problems)
+
+    async with Node(config(cluster_key_file=str(key))) as node:
+        loaded = node.running.certificates
+        for_peers = loaded.peers.current
+        with patch.object(ssl.SSLContext, "load_cert_chain", side_effect=ssl.SSLError("too weak")):
+            key.write_text(new_key())
+            await until(lambda: "too weak" in str(loaded.reload_errors))
+            assert "too weak" in await read_problems(old)
+            assert loaded.peers.current is for_peers
+        await until(lambda: not loaded.reload_errors)
+        assert "too weak" not in await read_problems(key)
+
+
+def test_one_module_imports_the_binding():
+    sources = (ROOT / "gossip_grpc").rglob("*.py")
+    assert [path.name for path in sources if re.search(rb"(import|from) ngh2", path.read_bytes())] == ["session.py"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("writable", ["/tmp", "/dev/shm"], ids=["the chart", "a plain container"])  # noqa: S108
+async def test_tls_and_its_reload_work_on_a_read_only_root(nghttp2, as_first, tmp_path, writable):
+    (key := tmp_path / "key").touch(0o600)
+    key.write_text(new_key())
+    script = f"""set -e; unset TMPDIR
+        for each in / /tmp /var/tmp /dev/shm "$PWD"; do
+          mount --rbind "$each" "$each"; [ "$each" = {writable} ] || mount -o remount,bind,ro "$each"
+        done
+        mount -o remount,bind,rw {writable}; cd "$PWD"; [ ! -w . ]; [ ! -w /var/tmp ]; exec "$@"
+    """
+    command = (*as_first, "sh", "-c", script, "sh")
+    node = await NodeProcess.start("--cluster-key-file", str(key), command=command)
+    try:
+        key.write_text(new_key())
+        await node.wait_for_log("reloaded security files")
+        async with AsyncClient(node.client_address, security=ClusterKeyFile(str(key))) as client:
+            assert (await client.status()).client_engine == "nghttp2"
+    finally:
+        await node.close()
+
+
+@pytest.mark.long
+async def test_no_acknowledged_write_is_lost_to_sigkill(nghttp2, tmp_path):
+    acknowledged, numbers = set(), itertools.count()
+
+    async def write_until_killed(address):
+        async with grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)]) as channel:
+            with contextlib.suppress(grpc.RpcError):
+                for key in map(str, numbers):
+                    await channel.unary_unary(KV + "Put")(put(key=key), timeout=DEADLINE)
+                    acknowledged.add(key)
+
+    for goal in (400, 800, 1200, 0):
+        async with cluster(1, "--data-dir", str(tmp_path)) as [node], asyncio.TaskGroup() as writers:
+            async with node.client() as client:
+                assert acknowledged <= {entry.key async for entry in client.kv.list()}
+            for _ in range(32):
+                writers.create_task(write_until_killed(node.client_address))
+            await until(lambda goal=goal: len(acknowledged) >= goal)
+            node.kill()

@@ -1,0 +1,77 @@
+"""A client that reads nothing from its socket, as after Ctrl-Z, does not keep a node from stopping."""
+
+import asyncio
+import contextlib
+import socket
+import sys
+import tempfile
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.common.platforms.sockets import shut_down_accepted_connections
+from gossip_grpc.gen.gossip.v1 import kv_pb2
+from gossip_grpc.node.server.access.closing import ConnectionCloser
+from gossip_grpc.node.server.transport import listeners
+from tests.node.server.http2.conftest import engine  # noqa: F401  a fixture
+from tests.node.server.http2.frames import MAGIC, MAX_WINDOW, call, window_setting, window_update
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
+
+pytestmark = [pytest.mark.real, pytest.mark.skipif(sys.platform == "win32", reason="Windows cannot list its sockets")]
+
+WATCH = kv_pb2.KeyValueServiceWatchRequest().SerializeToString()
+STREAMS = range(1, 41, 2)
+
+
+@pytest.mark.parametrize("listen", ["127.0.0.1:0", "localhost:0", "unix:{}/node.sock"])
+async def test_a_node_stops_although_a_client_has_unread_responses(engine, monkeypatch, listen):  # noqa: F811
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)  # after which Linux would end a TCP connection
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # a short path
+        async with Node(config(client_listen=listen.format(folder))) as node:
+            await node.kv.put("large", bytes(1 << 20))
+            host, _, port = node.client_address.rpartition(":")
+            _, writer = await (
+                asyncio.open_unix_connection(port) if host == "unix" else asyncio.open_connection(host, port)
+            )
+            with contextlib.closing(writer):
+                writer.write(MAGIC + window_setting(MAX_WINDOW) + window_update(0, 1 << 30))
+                writer.writelines(call(stream, "Watch", WATCH) for stream in STREAMS)
+                responses = node.running.clients.responses
+                await until(lambda: not writer.transport.is_reading() and len(responses.unread) >= len(STREAMS) / 2)
+                await asyncio.wait_for(node.stop(), DEADLINE)
+
+
+@pytest.mark.parametrize(("host", "is_ended"), [("127.0.0.1", True), ("::", True), ("127.0.0.2", False)])
+def test_only_the_connections_of_the_stopping_listener_are_ended(host, is_ended):
+    with contextlib.ExitStack() as stack:
+        servers = [stack.enter_context(socket.create_server(("127.0.0.1", 0))) for _ in range(2)]
+        clients = [stack.enter_context(socket.create_connection(each.getsockname(), DEADLINE)) for each in servers]
+        accepted = [stack.enter_context(each.accept()[0]) for each in servers]
+        shut_down_accepted_connections({(host, servers[0].getsockname()[1])})
+        for each in accepted:
+            with contextlib.suppress(BrokenPipeError):
+                each.send(b"x")
+        assert [each.recv(1) for each in clients] == [b"" if is_ended else b"x", b"x"]
+        socket.create_connection(servers[0].getsockname(), DEADLINE).close()
+
+
+async def test_closing_a_client_spares_the_applications_connection_from_the_same_port():
+    async with Node(config()) as node:
+        with socket.create_server(("127.0.0.1", 0)) as server, socket.socket() as to_node, socket.socket() as to_server:
+            source = ("127.0.0.1", 0)
+            node_address = ("127.0.0.1", int(node.client_address.rpartition(":")[2]))
+            for each, address in (to_node, node_address), (to_server, server.getsockname()):
+                each.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+                each.settimeout(DEADLINE)
+                each.bind(source)
+                each.connect(address)
+                source = each.getsockname()
+            with server.accept()[0] as accepted:
+                to_node.sendall(MAGIC + window_setting(MAX_WINDOW))
+                await asyncio.to_thread(to_node.recv, 1)  # the node has accepted the connection
+                ConnectionCloser(0.0).close_soon(f"ipv4:127.0.0.1:{source[1]}")
+                while await asyncio.to_thread(to_node.recv, 1000):
+                    pass
+                accepted.sendall(b"x")
+                assert to_server.recv(1) == b"x"

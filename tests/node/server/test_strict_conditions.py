@@ -1,0 +1,132 @@
+"""`strict_conditions` on real nodes: the promise on the wire and on disk, and what `status` reports."""
+
+import sqlite3
+import time
+from contextlib import closing
+
+import pytest
+
+from gossip_grpc import ConditionFailedError, GossipError, Node, testing
+from gossip_grpc.core.conditions import handover
+from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing, Vote, VoteRequest
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record
+from gossip_grpc.errors import ProtocolError, Reason
+from gossip_grpc.node.storage.promises import add_promise, read_promise, write_held_records
+from gossip_grpc.node.storage.schema import Head, create_tables, read_head
+from gossip_grpc.node.wire.promises import decode_vote, decode_vote_request, encode_vote, encode_vote_request
+from tests.support.nodes import agree, blocking_cluster, config, until, wait_until
+from tests.support.processes import DEADLINE
+from tests.support.timing import shorten
+
+STRICT = {"strict_conditions": "on"}
+A, B = Origin("a", 1), Origin("b", 2)
+CONTENTS = ["tëxt\0", b"\xff", None, Lease("brief", 5_000, lifetime=2_000), "", Lease(b"", 6_000, lifetime=1)]
+GROUP = Group(15, tuple(Record(Kind.REGISTER, f"k{at}", B, at, 12, one) for at, one in enumerate(CONTENTS, 1)))
+PROMISE = Promise(A, 10, 20, SiteVoters(5, (A, B), (A,)), GROUP)
+
+
+async def find_problem(node, words):
+    return next((problem for problem in (await node.status()).problems if words in problem), "")
+
+
+def test_an_acknowledged_write_is_at_a_majority_and_a_minority_rejects_calls():
+    with blocking_cluster(3, **STRICT) as (first, *others):
+        store = first._node.engine.store  # noqa: SLF001  no call reports the site's voters
+        wait_until(lambda: len(store.promise.voters.current) == 3 and not store.promise.voters.former)
+        first.kv.create("login", "ann", timeout=DEADLINE)
+        assert first.status().has_strict_conditions
+        with testing.partition([first], others):
+            with pytest.raises(GossipError) as caught:
+                first.kv.create("other", "bob")
+            assert (caught.value.reason, caught.value.may_have_taken_effect) == (Reason.NO_MAJORITY, False)
+            assert any("reaches no majority of its site's voters" in text for text in first.status().problems)
+            first.kv.put("other", "plain writes keep working")
+            with pytest.raises(ConditionFailedError):
+                others[0].kv.create("login", "bob", timeout=DEADLINE)
+        first.kv.create("third", "eve", timeout=DEADLINE)
+
+
+async def test_status_names_the_members_without_the_setting():
+    async with Node(config("strict", **STRICT)) as strict, Node(config("lenient", strict)) as lenient:
+        await agree(strict, lenient)
+        for node in strict, lenient:
+            assert (await find_problem(node, "only some members")).endswith(": lenient.")
+            assert not (await node.status()).has_strict_conditions
+
+
+async def test_status_names_departed_voters_that_block_the_majority():
+    async with Node(config(**STRICT)) as node:
+        await node.kv.create("login", "ann", timeout=DEADLINE)
+        assert not await find_problem(node, "no majority")
+        node.engine.conditions.rules.list_missing_voters = lambda: ["b"]
+        assert (await find_problem(node, "no majority")).endswith("does not reach b.")
+
+
+async def test_status_reports_a_handover_that_has_timed_out(monkeypatch):
+    shorten(monkeypatch, handover, "HANDOVER_TIMEOUT", 0.2)
+    async with Node(config()) as node:
+        node.engine.conditions.handover.list_missing_writes = lambda: [Dot(B, 1)]
+        await node.kv.create("login", "ann", timeout=DEADLINE)
+        assert "last writes of b" in await find_problem(node, "may have been lost")
+
+
+async def test_a_promise_survives_a_restart_unless_an_older_release_has_run_since(tmp_path):
+    stored = config(data_dir=str(tmp_path), **STRICT)
+    async with Node(stored) as node:
+        await node.kv.create("login", "ann", timeout=DEADLINE)
+        async with Node(config("b", node, **STRICT)):
+            await until(
+                lambda: (
+                    len(node.engine.store.promise.voters.current) == 2 and not node.engine.store.promise.voters.former
+                )
+            )
+        promise = node.engine.store.promise
+    assert promise.holder.node_id == "a"
+    async with Node(stored) as node:
+        assert node.engine.store.promise.voters == promise.voters
+    with closing(sqlite3.connect(tmp_path / "state.db")) as database, database:
+        changed = database.execute("UPDATE meta SET value = value + 1 WHERE name = 'running_milliseconds'")
+        assert changed.rowcount == 1
+    async with Node(stored) as node:
+        assert node.engine.store.promise.voters != promise.voters
+
+
+def test_a_stored_promise_has_its_group_unless_it_is_a_backup_or_0_9_has_run_since():
+    promise = PROMISE._replace(standing=Standing.FOUNDER)
+    head, later = (add_promise(Head("default", "a", 1, running_milliseconds=time), promise) for time in (7, 8))
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("CREATE TABLE meta (name TEXT PRIMARY KEY, value)")
+        write_held_records(database, GROUP.records)
+        assert read_promise(database, head) == promise
+        assert read_promise(database, head._replace(restored=True)) == Promise()
+        assert read_promise(database, later._replace(held=head.held)) == Promise(*PROMISE[:4])
+        for damage in {"promise": "[7]"}, {"held": "{"}:
+            with pytest.raises(ValueError, match=r"meta\.promise"):
+                read_promise(database, head._replace(**damage))
+
+
+@pytest.mark.parametrize(("held", "generation"), [(GROUP, 6), (Group(GROUP.position), 5)], ids=["held", "stored"])
+def test_a_rollback_that_drops_held_records_begins_a_generation_without_a_vote(held, generation):
+    head = add_promise(Head("default", "a", 5, running_milliseconds=7), PROMISE._replace(held=held))
+    with closing(sqlite3.connect(":memory:")) as database:
+        create_tables(database, head)
+        assert read_head(database) == head
+        assert database.execute("SELECT value FROM meta WHERE name = 'generation'").fetchone() == (generation,)
+        database.execute("UPDATE meta SET value = 8 WHERE name = 'running_milliseconds'")  # 0.9.0 commits
+        assert read_head(database).generation == generation
+
+
+def test_requests_and_votes_keep_their_fields_on_the_wire():
+    for request in VoteRequest(10, 20, PROMISE.voters), VoteRequest(10, 20, PROMISE.voters, GROUP, is_barrier=True):
+        assert decode_vote_request(encode_vote_request(request), time.time()) == request
+    for vote in Vote(PROMISE), Vote(Promise()):
+        assert decode_vote(encode_vote(vote), time.time()) == vote
+
+
+@pytest.mark.parametrize(
+    ("floor", "ceiling", "group"),
+    [(20, 10, Group()), (10, 2**63 - 1, Group()), (1, 2, GROUP), (1, 20, GROUP._replace(position=3))],
+)
+def test_an_impossible_range_or_group_is_rejected(floor, ceiling, group):
+    with pytest.raises(ProtocolError):
+        decode_vote_request(encode_vote_request(VoteRequest(floor, ceiling, SiteVoters(), group)), time.time())

@@ -1,0 +1,251 @@
+"""A certificate stops working when its CA is removed or it has long expired, on both engines."""
+
+import asyncio
+import contextlib
+import socket
+import ssl
+import time
+from math import inf
+from types import SimpleNamespace
+from unittest.mock import patch
+
+import grpc.aio
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
+from gossip_grpc.node.server import stream_checks
+from gossip_grpc.node.server.access import certificates
+from gossip_grpc.process.security import chains, tls
+from gossip_grpc.process.security.chains import find_trust_end
+from tests.node.server.http2.conftest import engine, nghttp2  # noqa: F401  fixtures
+from tests.node.server.http2.frames import KV, put
+from tests.node.server.http2.test_certificates import (
+    CERTIFICATES,
+    IS_CA,
+    PEM,
+    PINNED,
+    PINNED_NON_CA,
+    ROOT,
+    SECOND_ROOT,
+    TRUSTED,
+    create_context,
+    intermediate,
+    issue,
+    names,
+    read_own_names,
+    serialization,
+)
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE
+
+pytestmark = pytest.mark.real
+
+AUTHORITIES = b"".join(each.pem for each in TRUSTED)
+DAY = 86_400
+
+
+def find_end(issued, *more):
+    return find_trust_end(AUTHORITIES, issued.pem, issued.chain, *more)
+
+
+def test_every_chain_that_an_engine_accepts_stays_trusted():
+    accepted = {case: create() for case, (create, seen) in CERTIFICATES.items() if seen}
+    assert [case for case, issued in accepted.items() if find_end(issued) < time.time()] == []
+    assert find_end(PINNED_NON_CA) > time.time()
+
+
+@pytest.mark.parametrize("case", ["foreign root", "forged issuer", "missing intermediate", "issuer is no CA", "MD5"])
+def test_a_chain_needs_a_signature_for_each_link(case):
+    assert find_end(CERTIFICATES[case][0]()) == -inf
+
+
+def test_a_pinned_certificate_issues_no_others_whatever_its_owner_adds_to_the_chain():
+    without_constraints = issue(ROOT, key=PINNED_NON_CA.key)
+    forged_ca = intermediate(IS_CA, issuer=ROOT._replace(key=PINNED_NON_CA.key), key=PINNED_NON_CA.key)
+    assert find_end(issue(PINNED_NON_CA), without_constraints.pem, forged_ca.pem) == -inf
+    assert find_trust_end(AUTHORITIES, b"-----BEGIN CERTIFICATE-----AAAA-----END") == -inf
+
+
+def test_a_chain_expires_with_its_first_certificate():
+    assert find_end(issue(intermediate(IS_CA, days=(-1, 2)))) == pytest.approx(time.time() + 2 * DAY, abs=600)
+
+
+def test_a_chain_costs_one_signature_for_each_link_and_none_after_a_reload():
+    team, later = intermediate(IS_CA, issuer=SECOND_ROOT), issue(None, IS_CA, name="CN=later")
+    with patch.object(chains, "load_der_public_key", wraps=chains.load_der_public_key) as load_key:
+        assert find_end(issue(team, days=(-1, 99))) > time.time()
+        assert load_key.call_count == 2
+        issued = issue(team)
+        assert find_end(issued) == find_trust_end(later.pem + AUTHORITIES, issued.pem, issued.chain) > time.time()
+        assert load_key.call_count == 3
+
+
+def test_a_ca_may_spell_its_name_differently_than_its_certificates_do():
+    renamed = issue(None, IS_CA, name="CN=ROOT 0", key=ROOT.key)
+    assert find_trust_end(renamed.pem, issue(ROOT).pem) > time.time()
+
+
+async def test_slow_checks_of_idle_streams_let_other_tasks_run(monkeypatch):
+    async def wait_forever():
+        yield await asyncio.Event().wait()
+
+    def reject_slowly():
+        time.sleep(stream_checks.CHECK_SLICE)
+        raise PermissionError
+
+    monkeypatch.setattr(stream_checks, "IDLE_CHECK_INTERVAL", 0.01)
+    checker = stream_checks.StreamChecker()
+    streams = [asyncio.ensure_future(anext(checker.guard_stream(wait_forever(), reject_slowly))) for _ in range(20)]
+    _, pending = await asyncio.wait(streams, timeout=DEADLINE, return_when=asyncio.FIRST_COMPLETED)
+    errors = await asyncio.wait_for(asyncio.gather(*streams, return_exceptions=True), DEADLINE)
+    assert pending
+    assert {type(error) for error in errors} == {PermissionError}
+
+
+@pytest.fixture
+async def node(engine, tmp_path, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
+    (tmp_path / "ca.crt").write_bytes(AUTHORITIES)
+    cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
+    async with Node(config(client_tls_ca=str(tmp_path / "ca.crt"), client_tls_cert=cert, client_tls_key=key)) as node:
+        await node.wait_ready()
+        yield node
+
+
+def connect(node, issued):
+    key = issued.key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+    options = [("grpc.ssl_target_name_override", "node"), ("grpc.use_local_subchannel_pool", 1)]
+    credentials = grpc.ssl_channel_credentials(ROOT.pem, key, issued.chain or issued.pem)
+    return grpc.aio.secure_channel(node.client_address, credentials, options)
+
+
+async def remove_other_cas(node, tmp_path):
+    (tmp_path / "ca.crt").write_bytes(ROOT.pem)
+    await until(lambda: node.running.certificates.clients.current.authorities == ROOT.pem)
+
+
+@contextlib.asynccontextmanager
+async def open_streams(node, issued):
+    """Yield a function that tells whether a client's watch and its pipeline still work."""
+
+    async def try_streams(key):
+        request = pipeline_pb2.PipelinedCall(id=1, method=KV + "Put", request=put(key=f"by/{key}"))
+        with contextlib.suppress(grpc.RpcError, asyncio.InvalidStateError):
+            await pipeline.write(pipeline_pb2.PipelineServiceCallRequest(calls=[request]))
+            while not (await pipeline.read()).answers:
+                pass
+        await node.kv.put("secret", key)
+        is_read = False
+        with contextlib.suppress(grpc.RpcError):
+            is_read = (await watch.read()).key == "secret"
+        return is_read, bool([entry async for entry in node.kv.list(f"by/{key}")])
+
+    async with connect(node, issued) as channel:
+        pipeline = pipeline_pb2_grpc.PipelineServiceStub(channel).Call(timeout=DEADLINE)
+        request = kv_pb2.KeyValueServiceWatchRequest(prefix="secret")
+        watch = kv_pb2_grpc.KeyValueServiceStub(channel).Watch(request, timeout=DEADLINE)
+        await pipeline.read(), await watch.read()
+        yield try_streams
+
+
+async def test_only_the_clients_of_a_removed_ca_lose_their_streams(node, tmp_path):
+    async with (
+        open_streams(node, issue(SECOND_ROOT)) as leaver,
+        open_streams(node, issue(intermediate(IS_CA))) as other,
+    ):
+        await remove_other_cas(node, tmp_path)
+        assert [await leaver("leaver"), await other("other")] == [(False, False), (True, True)]
+
+
+@pytest.mark.parametrize(("ages", "works"), [(2.1, True), (2.3, False)])
+async def test_an_expired_certificate_is_served_while_its_client_may_have_renewed_it(node, monkeypatch, ages, works):
+    async with open_streams(node, issue(ROOT, days=(-1, 1))) as try_streams:
+        later = SimpleNamespace(time=lambda: time.time() + DAY + ages * 3600, monotonic=time.monotonic)
+        monkeypatch.setattr(tls, "time", later)
+        assert await try_streams("late") == (works, works)
+
+
+async def test_a_pinned_client_cannot_call_with_a_certificate_that_it_has_signed(node):
+    async with connect(node, PINNED_NON_CA) as own, connect(node, issue(PINNED_NON_CA)) as signed:
+        await own.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+        with pytest.raises(grpc.RpcError):
+            await signed.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+
+
+async def test_a_node_warns_of_a_pinned_client_that_can_issue_certificates(tmp_path, caplog, monkeypatch):
+    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.01)
+    entries = (f'[[client]]\ncertificate = "{name}"\nrole = "read"\n' for name in ("no CA", "pinned"))
+    (access := tmp_path / "access.toml").write_text("".join(entries))
+    (ca := tmp_path / "ca.crt").write_bytes(ROOT.pem + PINNED_NON_CA.pem)
+    cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
+    async with Node(config(access_file=str(access), client_tls_ca=str(ca), client_tls_cert=cert, client_tls_key=key)):
+        ca.write_bytes(ROOT.pem + PINNED_NON_CA.pem + PINNED.pem)
+        await until(lambda: "without CA:FALSE" in caplog.text)
+    assert "'pinned' is in client_tls_ca" in caplog.text
+    assert "'no CA'" not in caplog.text
+
+
+@pytest.mark.parametrize("method", [KV + "List", "/grpc.health.v1.Health/Check"])
+async def test_a_client_that_has_renewed_its_certificate_outlives_its_old_ca(engine, node, tmp_path, method):  # noqa: F811
+    """Its library keeps the channel, and takes the new certificate for its next connection, as this relay does."""
+    context = create_context(issue(SECOND_ROOT).save(tmp_path / "client.crt"), ssl.TLSVersion.TLSv1_3)
+
+    async def copy(reader, writer):
+        with contextlib.suppress(OSError), contextlib.closing(writer):
+            while received := await reader.read(65_536):
+                writer.write(received)
+
+    relays = set()
+
+    async def relay(reader, writer):
+        relays.add(writer)
+        theirs = await asyncio.open_connection(*node.client_address.split(":"), ssl=context, server_hostname="node")
+        responses = asyncio.create_task(copy(theirs[0], writer))
+        try:
+            await copy(reader, theirs[1])
+        finally:
+            theirs[1].transport.abort()
+            await responses
+            relays.remove(writer)
+
+    async with await asyncio.start_server(relay, "127.0.0.1") as server:
+        async with grpc.aio.insecure_channel(f"127.0.0.1:{server.sockets[0].getsockname()[1]}") as channel:
+            await channel.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+            context = create_context(issue(ROOT).save(tmp_path / "client.crt"), ssl.TLSVersion.TLSv1_3)
+            await remove_other_cas(node, tmp_path)
+            if engine == "grpcio":  # which cannot refuse a call so that gRPC repeats it
+                with pytest.raises(grpc.RpcError) as raised:
+                    await channel.unary_unary(method)(b"", timeout=DEADLINE)
+                assert raised.value.code() is grpc.StatusCode.UNAVAILABLE
+                await until(lambda: channel.get_state() is not grpc.ChannelConnectivity.READY)
+            await channel.unary_unary(KV + "Put")(put(key="renewed"), timeout=DEADLINE)
+        for writer in relays:  # a failed call keeps its connection open until it is collected
+            writer.transport.abort()
+        await until(lambda: not relays)
+
+
+@pytest.mark.parametrize("engine", ["grpcio"], indirect=True)
+async def test_a_session_can_be_resumed_only_for_one_connection_age(node, tmp_path, monkeypatch):
+    context = create_context(issue(ROOT).save(tmp_path / "client.crt"), ssl.TLSVersion.TLSv1_2)
+
+    def shake_hands(session=None):
+        plain = socket.create_connection(node.client_address.split(":"), DEADLINE)
+        with context.wrap_socket(plain, server_hostname="node", session=session) as secured:
+            return secured.session, secured.session_reused
+
+    session, _ = await asyncio.to_thread(shake_hands)
+    assert (await asyncio.to_thread(shake_hands, session))[1]
+    monkeypatch.setattr(tls, "time", SimpleNamespace(monotonic=lambda: time.monotonic() + 3601, sleep=time.sleep))
+    assert not (await asyncio.to_thread(shake_hands, session))[1]
+
+
+@pytest.mark.parametrize("engine", ["nghttp2"], indirect=True)
+async def test_each_reason_for_a_rejected_handshake_is_logged_once(node, tmp_path, caplog):
+    port = int(node.client_address.split(":")[1])
+    for case in ["expired", "Ed25519"] * 2:
+        assert await read_own_names(port, CERTIFICATES[case][0]().save(tmp_path / "client.crt")) is None
+    expired, unusual = [line for line in caplog.messages if "TLS handshake failed" in line]
+    assert "certificate has expired" in expired
+    assert "host=127.0.0.1" in expired
+    assert "P-256" in unusual
