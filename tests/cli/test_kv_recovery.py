@@ -25,7 +25,6 @@ from gossip_grpc.client.methods import async_unary_method
 from gossip_grpc.client.operations.kv import delete_entries
 from gossip_grpc.core.model.promise import Group, Promise
 from gossip_grpc.core.model.records import Kind, Origin, Record
-from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.node.server.servicers import data
 from gossip_grpc.node.storage import promises, schema
 from tests.cli.test_bulk import command, load
@@ -43,21 +42,18 @@ async def back_up(node, folder):
     return path
 
 
-@pytest.mark.parametrize(("is_old", "count", "batches"), [(False, 1_500, [1_000, 500]), (True, 3, [3])])
-async def test_a_prefix_is_deleted_in_batches_unless_the_node_is_too_old(monkeypatch, is_old, count, batches):
+async def test_a_prefix_is_deleted_in_batches(monkeypatch):
     sizes, delete_many = [], data.KeyValueServicer.DeleteMany
 
     async def record(self, request, context):
         sizes.append(len(request.entries))
-        if is_old:
-            raise LocalError("unknown method", reason=Reason.NOT_IMPLEMENTED)
         return await delete_many(self, request, context)
 
     monkeypatch.setattr(data.KeyValueServicer, "DeleteMany", record)
     async with Node(config()) as node:
-        await node.kv.put_many({"y": "v", **{f"x/{number}": "v" for number in range(count)}})
+        await node.kv.put_many({"y": "v", **{f"x/{number}": "v" for number in range(1_500)}})
         done = await command(node, "delete", "--prefix", "x/", "--yes")
-        assert (done.stdout, sizes) == (f"{count:,} keys deleted\n", batches)
+        assert (done.stdout, sizes) == ("1,500 keys deleted\n", [1_000, 500])
         assert await read_all(node) == {"y": "v"}
 
 

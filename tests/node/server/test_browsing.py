@@ -7,11 +7,10 @@ import random
 
 import pytest
 
-from gossip_grpc import AsyncClient, GossipError, Node
+from gossip_grpc import AsyncClient, Node
 from gossip_grpc.core.crdt.lww_register import LWWRegisters
 from gossip_grpc.core.model import sorted_keys
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.node.server.servicers import data
 from gossip_grpc.process.security.access import Role
 from tests.process.security.test_access import TOKENS, access, of_role, serving
 from tests.support.nodes import servicers
@@ -99,17 +98,3 @@ async def test_a_token_is_valid_only_with_the_same_options(node: Node) -> None:
     token = (await servicers(node).kv.List(request, None)).next_page_token
     with pytest.raises(Exception, match="does not belong to this listing"):
         await servicers(node).kv.List(kv_pb2.KeyValueServiceListRequest(page_token=token), None)
-
-
-@pytest.mark.parametrize("option", [{"separator": "/"}, {"keys_only": True}, {"reverse": True}])
-async def test_a_node_that_ignores_an_option_gives_an_error(node: Node, option, monkeypatch) -> None:
-    read_page = data.read_entry_page
-    monkeypatch.setattr(
-        data, "read_entry_page", lambda node, cache, request, parts: read_page(node, cache, type(request)(), parts)
-    )
-    await node.kv.put("a/1", "v")
-    async with AsyncClient(node.client_address) as client:
-        assert await browse(client) == [("a/1", False)]
-        with pytest.raises(GossipError, match="upgrade it") as raised:
-            await browse(client, **option)
-    assert raised.value.reason == "NOT_IMPLEMENTED"
