@@ -20,7 +20,7 @@ from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from gossip_grpc.node.storage.backup_files import check_backup, check_log, describe_held_writes
 
 
@@ -57,7 +57,7 @@ class BackupReader:
 
     def items(self) -> Iterator[Item]:
         try:
-            for stored in copies.read_stored_records(self._path, self._prefix):
+            for stored in backups.read_stored_records(self._path, self._prefix):
                 is_key = stored.record.kind is Kind.REGISTER and stored.area is Area.SLOT
                 if is_key and (item := self._convert(stored.record)) is not None:
                     self._keys.append(item.key)

@@ -21,7 +21,7 @@ from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import copies, files
+from gossip_grpc.node.storage import backups, files
 from tests.support.nodes import agree, config, settle, wait_until
 from tests.support.processes import DEADLINE
 
@@ -59,7 +59,7 @@ def test_a_new_volume_is_filled_from_a_file_or_a_pipe(backup: bytes, tmp_path: P
         file.write_bytes(pack(backup))
     done = restore("-", volume, pack(backup)) if source == "standard input" else restore(file, volume)
     assert (done.exit_code, names(volume)) == (0, {"lost+found", "state.db"}), done.output
-    found = copies.inspect(volume)
+    found = backups.inspect(volume)
     assert (found.counts[Kind.REGISTER], found.head.restored) == (1, True)
 
 
@@ -83,7 +83,7 @@ def test_an_unusable_stream_changes_nothing(backup: bytes, tmp_path: Path, spoil
 def test_a_wrong_stream_is_rejected_by_its_first_bytes(tmp_path: Path, pack, start: bytes) -> None:
     stream = io.BytesIO(pack(start + os.urandom(1 << 20)))
     with pytest.raises(ConfigError, match=r"not a gossip-grpc database|another program's"):
-        copies.restore(stream, tmp_path)
+        backups.restore(stream, tmp_path)
     assert stream.tell() < 1 << 19
 
 
@@ -133,7 +133,7 @@ async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: P
     (tmp_path / "piped").mkdir()
     (tmp_path / "piped" / files.LOCK).touch()  # left by an earlier node, so it says nothing about the piped database
     assert "Warning" in restore("-", tmp_path / "piped", database.read_bytes()).stderr
-    assert copies.inspect(tmp_path / "piped").counts[Kind.REGISTER] == 2
+    assert backups.inspect(tmp_path / "piped").counts[Kind.REGISTER] == 2
 
 
 async def test_the_piped_database_of_a_running_node_is_rejected(tmp_path: Path) -> None:
@@ -198,7 +198,7 @@ async def test_a_strict_cluster_is_rebuilt_from_one_backup_under_its_old_names(t
         await c.kv.create("before", "1", timeout=DEADLINE)
         await agree(a, b, c)
         saved = b"".join([data async for data in b.backup()])
-    copies.restore(io.BytesIO(saved), tmp_path / "new" / "a", "a")
+    backups.restore(io.BytesIO(saved), tmp_path / "new" / "a", "a")
     async with start("a", disks="new") as a:
         await a.wait_ready()
         async with start("b", a, disks="new") as b, start("c", a, disks="new") as c:

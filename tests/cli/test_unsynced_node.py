@@ -12,7 +12,7 @@ from click.testing import CliRunner, Result
 
 from gossip_grpc import AsyncClient, Node, UnavailableError
 from gossip_grpc.cli.root import root
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.support.nodes import agree, config
 from tests.support.ports import closed_port
 
@@ -43,7 +43,7 @@ async def run(*args: object, at: list[Node]) -> Result:
 
 
 def keys_of(backup: Path) -> list[object]:
-    return [stored.record.slot for stored in copies.read_stored_records(backup, "flag")]
+    return [stored.record.slot for stored in backups.read_stored_records(backup, "flag")]
 
 
 def is_untouched(nightly: Path) -> bool:

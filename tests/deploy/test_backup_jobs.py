@@ -12,7 +12,7 @@ import pytest
 import yaml
 
 from gossip_grpc import BlockingNode
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.support.nodes import DEADLINE, config
 from tests.support.releases import ROOT
 
@@ -38,7 +38,7 @@ def test_a_backup_on_demand_keeps_the_scheduled_one(source, tmp_path):
         variables["PATH"] = PATH
         subprocess.check_call([word.replace("/backups", str(tmp_path)) for word in read_command(source)], env=variables)
         return {
-            file.name.partition("day")[2]: jobs[len(list(copies.read_stored_records(file, "job/"))) - 1]
+            file.name.partition("day")[2]: jobs[len(list(backups.read_stored_records(file, "job/"))) - 1]
             for file in tmp_path.iterdir()
         }
 

@@ -42,7 +42,7 @@ from gossip_grpc.node.server.fleet.sync_preference import SyncPreference
 from gossip_grpc.node.server.methods import Caller, client_of
 from gossip_grpc.node.server.page_tokens import ListedData, PageStart, PageTokens
 from gossip_grpc.node.server.session_waits import SessionWaits
-from gossip_grpc.node.storage.copies import write_snapshot
+from gossip_grpc.node.storage.backups import write_snapshot
 from gossip_grpc.node.storage.journal import Journal
 from gossip_grpc.node.storage.writer import Storage
 from gossip_grpc.node.watch.log import KeyLog, Watchers, WatchView

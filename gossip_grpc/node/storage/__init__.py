@@ -3,7 +3,7 @@
 * schema.py: the tables, and the mapping between records and rows
 * files.py: creates, locks, validates and opens the directory and its database
 * writer.py: the thread that persists a running node's changes, and tracks which are durable
-* copies.py: backup, restore and inspection
+* backups.py: backup, restore and inspection
 
 This package depends on the core's data types, but not on gRPC or the engine.
 """

@@ -39,7 +39,7 @@ from gossip_grpc.core.model.records import SYSTEM_KINDS, Origin, Record
 from gossip_grpc.core.model.voters import Voters
 from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
-from gossip_grpc.node.storage import copies, files, record_rows, schema
+from gossip_grpc.node.storage import backups, files, record_rows, schema
 from gossip_grpc.node.storage.backup_files import mark_in_use
 from gossip_grpc.node.storage.checkpoints import Checkpoints, remove_log_marker, write_log_marker
 from gossip_grpc.node.storage.confirmations import read_confirmations, write_confirmations
@@ -511,7 +511,7 @@ class Storage:
             LocalError: the copy cannot be written.
         """
         await self.wait_saved(self._ticket)
-        return await asyncio.to_thread(copies.copy_database, self._directory.database)
+        return await asyncio.to_thread(backups.copy_database, self._directory.database)
 
     # Callbacks from the writer thread, run on the event loop
 

@@ -25,7 +25,7 @@ from gossip_grpc.core.model.records import Kind
 from gossip_grpc.gen.gossip.v1 import counter_pb2, counter_pb2_grpc
 from gossip_grpc.node.server import allowances
 from gossip_grpc.node.server.servicers import limiters
-from gossip_grpc.node.storage.copies import inspect
+from gossip_grpc.node.storage.backups import inspect
 from gossip_grpc.testing import cluster
 from tests.integrations.app_servers import eventually
 from tests.support.ports import closed_port

@@ -14,7 +14,7 @@ from typing import Any
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.records import Kind
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 
 FOLDER = Path(__file__).parent
 
@@ -27,10 +27,10 @@ LONG = 300
 
 def read_own_address(directory: Path) -> str:
     """The address that the recorded node advertised. At another one it could be a clone, and begin a new generation."""
-    own = Kind.MEMBER, copies.inspect(directory).head.node_id, Area.SLOT
+    own = Kind.MEMBER, backups.inspect(directory).head.node_id, Area.SLOT
     [address] = [
         kept.record.content.peer_address
-        for kept in copies.read_stored_records(directory)
+        for kept in backups.read_stored_records(directory)
         if (kept.record.kind, kept.record.slot, kept.area) == own
     ]
     return str(address)

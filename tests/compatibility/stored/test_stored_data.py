@@ -21,7 +21,7 @@ from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import copies, files, schema
+from gossip_grpc.node.storage import backups, files, schema
 from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.node.storage.writer import Storage
 from tests.compatibility.stored import FOLDER, read, read_own_address
@@ -75,7 +75,7 @@ async def test_all_data_stored_by_an_earlier_version_is_readable(
 ) -> None:
     held = dict(HELD[name, directory])
     path = unpack(name, directory, tmp_path)
-    head = copies.inspect(path).head
+    head = backups.inspect(path).head
     began = held.pop("at") - time.monotonic()
     monkeypatch.setattr(time, "time", lambda: began + time.monotonic())  # some values expire after years
     free = "127.0.0.1:0"
@@ -130,18 +130,18 @@ def test_a_migrated_database_has_the_tables_of_a_new_one(name: str, tmp_path: Pa
 def test_a_backup_of_an_earlier_version_can_be_inspected_and_restored(name: str, tmp_path: Path) -> None:
     path = unpack(name, "stopped", tmp_path / "old")
     before = {file.name: file.read_bytes() for file in path.iterdir()}
-    assert f"{copies.inspect(path).format}" == name.partition("-")[0]
-    kept = list(copies.read_stored_records(path))
+    assert f"{backups.inspect(path).format}" == name.partition("-")[0]
+    kept = list(backups.read_stored_records(path))
     assert {file.name: file.read_bytes() for file in path.iterdir()} == before
-    copies.restore(path / files.DATABASE, tmp_path / "new")
-    assert list(copies.read_stored_records(tmp_path / "new")) == kept
+    backups.restore(path / files.DATABASE, tmp_path / "new")
+    assert list(backups.read_stored_records(tmp_path / "new")) == kept
 
 
 @pytest.mark.real
 @pytest.mark.parametrize(("name", "step"), [("2-0f42246", 2), ("2-0f42246", 3), ("3-04830c5", 3)])
 def test_a_crash_in_a_migration_leaves_the_old_format(name: str, step: int, tmp_path: Path) -> None:
     path = unpack(name, "killed", tmp_path)
-    head = copies.inspect(path).head
+    head = backups.inspect(path).head
     with contextlib.closing(sqlite3.connect(path / files.DATABASE)) as connection:
         before = list(connection.iterdump())
     crash = (
@@ -159,7 +159,7 @@ def test_a_crash_in_a_migration_leaves_the_old_format(name: str, step: int, tmp_
         assert schema.version_of(connection) == int(name[0])
         assert list(connection.iterdump()) == before
     files.Directory(path).open(head.cluster, "a", 1).close()
-    assert copies.inspect(path).format == schema.DISK_FORMAT
+    assert backups.inspect(path).format == schema.DISK_FORMAT
 
 
 async def test_a_node_whose_generation_was_folded_in_format_2_starts_a_new_one(tmp_path: Path) -> None:

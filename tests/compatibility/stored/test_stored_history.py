@@ -15,7 +15,7 @@ import pytest
 
 from gossip_grpc import Config, Node
 from gossip_grpc.node.peers import driver
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.compatibility.stored import FOLDER, read, read_own_address
 from tests.compatibility.stored.test_stored_data import extract_archive
 
@@ -77,7 +77,7 @@ async def test_the_backup_of_a_release_restores_all_but_its_node_bound_values(
 ) -> None:
     expected = recorded["backup"]
     assert expected["kv"].pop("node/a") == ["bound to a", None, True]
-    copies.restore(tmp_path / "backup.db", tmp_path / "restored")
+    backups.restore(tmp_path / "backup.db", tmp_path / "restored")
     async with open_node(tmp_path / "restored") as node:
         await node.wait_ready()
         found = await read(node)

@@ -12,7 +12,7 @@ import pytest
 from gossip_grpc import Node, UnavailableError, testing
 from gossip_grpc.common.instance_lists import UNCONFIRMED
 from gossip_grpc.node.discovery import checks, instances, registry
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.support.nodes import agree, config, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
@@ -104,7 +104,7 @@ async def test_a_restore_keeps_the_instances_with_a_ttl(tmp_path: Path, has_peer
             await a.renew("web", 1, ttl=3600)
             (tmp_path / "backup").write_bytes(b"".join([data async for data in a.backup()]))
         await until(lambda: not list(instances.iter_instances(b.engine.store)))
-        copies.restore(tmp_path / "backup", tmp_path / "new")
+        backups.restore(tmp_path / "backup", tmp_path / "new")
         async with Node(config("a", *seeds, data_dir=str(tmp_path / "new"))) as a:
             await a.wait_ready()
             await agree(a, *seeds)

@@ -11,7 +11,7 @@ import pytest
 
 from gossip_grpc import Node, UnavailableError
 from gossip_grpc.core.node.identity import SENIORITY_MARGIN
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.support.nodes import agree, config, until
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE, NodeProcess
@@ -40,7 +40,7 @@ async def test_a_restored_copy_that_began_alone_does_not_stop_its_original(tmp_p
     async with Node(config("a", data_dir=str(tmp_path / "a"))) as original:
         await original.kv.put("bound", "1", node_bound=True)
         await save_backup(original, tmp_path / "backup")
-    copies.restore(tmp_path / "backup", tmp_path / "copy")
+    backups.restore(tmp_path / "backup", tmp_path / "copy")
     async with Node(config("a", data_dir=str(tmp_path / "copy"), join=(seed,), bootstrap_window=0.2)) as copy:
         await copy.wait_ready()
         async with original:
@@ -96,7 +96,7 @@ async def test_a_copy_of_a_single_node_cluster_stops_beside_its_original(tmp_pat
         await original.counter.add("jobs")
         if is_restored:
             await save_backup(original, tmp_path / "backup")
-            copies.restore(tmp_path / "backup", tmp_path / "copy")
+            backups.restore(tmp_path / "backup", tmp_path / "copy")
         else:
             shutil.copytree(tmp_path / "a", tmp_path / "copy")
         async with Node(config("a", data_dir=str(tmp_path / "copy"))) as copy:

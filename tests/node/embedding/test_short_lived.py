@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from gossip_grpc import AsyncClient, Node, UnavailableError
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.node.web.test_calls import call
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE, NodeProcess, agree
@@ -65,7 +65,7 @@ async def test_a_backup_has_windows_deletes_and_timers(has_disk: bool, tmp_path:
     async with Node(config(data_dir=str(tmp_path / "a") if has_disk else "")) as node:
         await write_one_of_each(node)
         copy = await node.running.write_backup()
-    copies.restore(copy, tmp_path / "restored")
+    backups.restore(copy, tmp_path / "restored")
     listed = CliRunner().invoke(root, ["inspect", str(copy), "--records", "--output", "json"])
     copy.unlink()
     assert {record["kind"] for record in json.loads(listed.output)} >= {"counter_reset", "set_element"}

@@ -20,7 +20,7 @@ from gossip_grpc.core.sites import bridge_finder
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.node.server import session_waits
 from gossip_grpc.node.server.copies import requests, unconfirmed, waits
-from gossip_grpc.node.storage.copies import read_stored_records
+from gossip_grpc.node.storage.backups import read_stored_records
 from tests.support.nodes import agree, cluster, config, failing_disks, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE

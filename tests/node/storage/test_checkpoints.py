@@ -9,7 +9,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import copies, schema, writer
+from gossip_grpc.node.storage import backups, schema, writer
 from gossip_grpc.node.storage.checkpoints import has_log_marker
 from tests.support.nodes import config
 
@@ -56,7 +56,7 @@ async def test_a_log_that_an_earlier_copy_has_left_is_rejected(tmp_path):
         await node.kv.put("k", "Tuesday")
     shutil.copy(source / "state.db", tmp_path)  # a stopped node has no log
     with pytest.raises(ConfigError, match="from an earlier copy"):
-        copies.restore(tmp_path / "state.db", tmp_path / "restored")
+        backups.restore(tmp_path / "state.db", tmp_path / "restored")
     (tmp_path / "state.db-wal").unlink()
-    copies.restore(tmp_path / "state.db", tmp_path / "restored")
-    assert [each.record.content for each in copies.read_stored_records(tmp_path / "restored", "k")] == ["Tuesday"]
+    backups.restore(tmp_path / "state.db", tmp_path / "restored")
+    assert [each.record.content for each in backups.read_stored_records(tmp_path / "restored", "k")] == ["Tuesday"]

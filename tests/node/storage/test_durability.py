@@ -10,7 +10,7 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc.client import Dot
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.support.ports import free_ports
 from tests.support.processes import NodeProcess, agree
 
@@ -102,7 +102,7 @@ async def test_a_restored_node_starts_a_new_generation_and_loses_no_data_of_its_
         await nodes.nodes["n0"].wait()
         (tmp_path / "n0").rename(tmp_path / "gone")
         if marked:
-            copies.restore(tmp_path / "backup", tmp_path / "n0")
+            backups.restore(tmp_path / "backup", tmp_path / "n0")
         else:
             (tmp_path / "n0").mkdir()
             (tmp_path / "backup").rename(tmp_path / "n0" / "state.db")

@@ -26,7 +26,7 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError, GossipError, LocalError, Reason, UnavailableError
-from gossip_grpc.node.storage import copies, files, record_rows, schema, writer
+from gossip_grpc.node.storage import backups, files, record_rows, schema, writer
 from gossip_grpc.node.storage.files import Directory
 from gossip_grpc.node.storage.schema import Head, OriginTable
 from gossip_grpc.node.storage.writer import Commit, RecoveredState, Storage
@@ -706,7 +706,7 @@ async def test_a_full_disk_stops_writes_until_there_is_space_and_loses_nothing(s
         await node.kv.put("after", "1")
         await node.driver.wait_own_writes_durable()
         image = crash_image(small_disk / "d", small_disk / "image")
-    found = {kept.record.slot for kept in copies.read_stored_records(image) if kept.record.kind is Kind.REGISTER}
+    found = {kept.record.slot for kept in backups.read_stored_records(image) if kept.record.kind is Kind.REGISTER}
     assert found == {"before", "after", "theirs", *(f"k{index}" for index in pending)}
 
 
@@ -736,13 +736,13 @@ async def test_a_node_whose_directory_disappears_rejects_writes_until_it_is_back
         assert refused_now.value.reason == Reason.DISK_FAILED
         assert fate in (await node.status()).storage.error
         backup = await node.running.write_backup()
-        assert {"before", "after"} <= {kept.record.slot for kept in copies.read_stored_records(backup)}
+        assert {"before", "after"} <= {kept.record.slot for kept in backups.read_stored_records(backup)}
         backup.unlink()
         shutil.rmtree(path, ignore_errors=True)
         aside.rename(path)
         await _wait_recovered(node.storage)
         await node.kv.put("again", "1")
-    assert {"before", "after", "again"} <= {kept.record.slot for kept in copies.read_stored_records(path)}
+    assert {"before", "after", "again"} <= {kept.record.slot for kept in backups.read_stored_records(path)}
 
 
 async def test_a_backup_without_a_temporary_directory_says_how_to_fix_it(
@@ -808,7 +808,7 @@ async def test_peers_are_rejected_only_while_a_failing_disk_has_a_large_backlog(
         await _wait_recovered(one.storage)
         await one.storage.wait_saved(last)
         one.storage.check_backlog()
-    assert len(list(copies.read_stored_records(tmp_path / "d"))) == 3
+    assert len(list(backups.read_stored_records(tmp_path / "d"))) == 3
 
 
 # Backups
@@ -826,13 +826,13 @@ async def test_a_backup_is_a_consistent_snapshot_of_a_running_node(tmp_path: Pat
             await asyncio.sleep(0)
         copy = await copying
         assert copy.parent == tmp_path / "d"
-        found = sorted(kept.record.sequence for kept in copies.read_stored_records(copy))
+        found = sorted(kept.record.sequence for kept in backups.read_stored_records(copy))
         assert found == list(range(1, len(found) + 1))
         assert 300 <= len(found) <= 600
-        known = copies.inspect(copy).origins
+        known = backups.inspect(copy).origins
         assert known == {Origin("a", 1): OriginState(len(found))}
         copy.rename(tmp_path / "backup.db")
-    head = copies.restore(tmp_path / "backup.db", tmp_path / "r")
+    head = backups.restore(tmp_path / "backup.db", tmp_path / "r")
     assert head.restored
     async with followed(tmp_path / "r", generation=50) as two:
         assert two.contents.origin == Origin("a", 50)
@@ -849,7 +849,7 @@ async def test_a_backup_that_does_not_fit_beside_the_database_goes_to_the_tempor
         await node.kv.put("large", bytes(900_000))
         copy = await node.running.write_backup()
         try:
-            assert copies.inspect(copy).counts[Kind.REGISTER] == 1
+            assert backups.inspect(copy).counts[Kind.REGISTER] == 1
             await node.kv.put("during", bytes(50_000))
         finally:
             copy.unlink()
@@ -859,7 +859,7 @@ async def test_a_backup_that_does_not_fit_beside_the_database_goes_to_the_tempor
 async def test_a_restored_node_never_takes_an_older_generation(tmp_path: Path) -> None:
     async with followed(tmp_path / "d", generation=1000) as one:
         (await one.storage.backup()).rename(tmp_path / "b")
-    copies.restore(tmp_path / "b", tmp_path / "r", "other")
+    backups.restore(tmp_path / "b", tmp_path / "r", "other")
     async with followed(tmp_path / "r", "other", generation=5) as two:
         assert two.contents.origin > Origin("other", 1000)
 
@@ -868,27 +868,27 @@ def test_restore_requires_an_intact_backup_and_a_directory_without_a_database(di
     good = tmp_path / "good"
     shutil.copyfile(directory / files.DATABASE, good)
     with pytest.raises(ConfigError, match="is not empty, and was left unchanged"):
-        copies.restore(good, directory)
+        backups.restore(good, directory)
     bad = tmp_path / "bad"
     bad.write_bytes(good.read_bytes()[:9000])
     with pytest.raises(ConfigError, match=r"FILE: .*damaged"):
-        copies.restore(bad, tmp_path / "new")
+        backups.restore(bad, tmp_path / "new")
     assert not (tmp_path / "new").exists()
     with pytest.raises(ConfigError, match="is a file"):
-        copies.restore(good, good)
+        backups.restore(good, good)
 
 
 async def test_inspecting_a_directory_changes_nothing(directory: Path) -> None:
     before = _bytes(directory)
-    found = copies.inspect(directory)
+    found = backups.inspect(directory)
     assert found.counts[Kind.REGISTER] == 2000
     assert found.head.closed
-    assert len(list(copies.read_stored_records(directory, "key 19"))) == 111
+    assert len(list(backups.read_stored_records(directory, "key 19"))) == 111
     assert _bytes(directory) == before
     async with followed(directory) as one:
         one.store.write(Kind.REGISTER, "x", "1", 0)
         await one.save()
-        found = copies.inspect(directory)  # while the node runs
+        found = backups.inspect(directory)  # while the node runs
         assert found.counts[Kind.REGISTER] == 2001
         assert not found.head.closed
 
@@ -903,10 +903,10 @@ async def test_a_read_only_snapshot_of_a_killed_nodes_volume_is_readable(small_d
         for ending in ("", "-wal"):
             shutil.copy(small_disk / "d" / f"{files.DATABASE}{ending}", snapshot)
     with _read_only(snapshot):
-        assert copies.inspect(snapshot).counts[Kind.REGISTER] == 1
-        assert [kept.record.slot for kept in copies.read_stored_records(snapshot, "x")] == ["x"]
-        copies.restore(snapshot / files.DATABASE, small_disk / "new")
-    assert copies.inspect(small_disk / "new").counts[Kind.REGISTER] == 1
+        assert backups.inspect(snapshot).counts[Kind.REGISTER] == 1
+        assert [kept.record.slot for kept in backups.read_stored_records(snapshot, "x")] == ["x"]
+        backups.restore(snapshot / files.DATABASE, small_disk / "new")
+    assert backups.inspect(small_disk / "new").counts[Kind.REGISTER] == 1
 
 
 def _bytes(directory: Path) -> dict[str, bytes]:
@@ -915,7 +915,7 @@ def _bytes(directory: Path) -> dict[str, bytes]:
 
 def test_inspect_says_that_there_is_no_state(tmp_path: Path) -> None:
     with pytest.raises(ConfigError, match="there is no gossip-grpc database"):
-        copies.inspect(tmp_path)
+        backups.inspect(tmp_path)
 
 
 async def test_overwrites_do_not_grow_the_file_beyond_its_content(tmp_path: Path) -> None:

@@ -15,7 +15,7 @@ from click.testing import CliRunner, Result
 from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import copies
+from gossip_grpc.node.storage import backups
 from tests.support.nodes import config
 
 KEYS = [f"key/{number}" for number in range(20)]
@@ -66,7 +66,7 @@ async def test_a_start_leaves_the_files_of_the_user_unchanged(tmp_path: Path) ->
 
 async def test_a_start_deletes_the_copy_of_an_interrupted_backup(tmp_path: Path) -> None:
     await stored_keys(tmp_path)
-    copy = copies.copy_database(tmp_path / "state.db")
+    copy = backups.copy_database(tmp_path / "state.db")
     await stored_keys(tmp_path)
     assert not copy.exists()
 
@@ -123,7 +123,7 @@ async def test_a_forced_backup_replaces_the_target_of_a_link(running: Node, tmp_
         (tmp_path / name).symlink_to(target)
         assert (await run("backup", tmp_path / name, "--force", "--address", running.client_address)).exit_code == code
         assert (tmp_path / name).is_symlink()
-    assert copies.inspect(tmp_path / "monday.db").head.node_id == "a"
+    assert backups.inspect(tmp_path / "monday.db").head.node_id == "a"
 
 
 async def test_the_advice_for_a_truncated_backup_is_to_use_another(running: Node, tmp_path: Path) -> None:
@@ -160,6 +160,6 @@ async def test_a_backup_is_prepared_where_it_leaves_room_for_writes(
     monkeypatch.setattr(
         shutil, "disk_usage", lambda path: usage._replace(free=free if path == tmp_path else free_elsewhere)
     )
-    copy = copies.copy_database(tmp_path / "state.db")
+    copy = backups.copy_database(tmp_path / "state.db")
     copy.unlink()
     assert (copy.parent == tmp_path) == is_beside
