@@ -27,7 +27,8 @@ from gossip_grpc.node.daemon.supervisor import Supervisor
 from gossip_grpc.node.embedding.bare_node import BareNode, run_loop
 from gossip_grpc.node.server.diagnostics.health import count_members
 from gossip_grpc.process.config import Config
-from gossip_grpc.process.config.node_settings import SETTINGS, Loaded
+from gossip_grpc.process.config.loading import Loaded
+from gossip_grpc.process.config.node_settings import SETTINGS
 from gossip_grpc.process.runtime import logs
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
 

@@ -1,5 +1,5 @@
 """Node configuration: the settings, the rules that validate them, and loading from flags, environment and TOML."""
 
-from gossip_grpc.process.config.node_settings import Config, load
+from gossip_grpc.process.config.loading import Config, load
 
 __all__ = ["Config", "load"]

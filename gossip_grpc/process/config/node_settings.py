@@ -1,31 +1,20 @@
-"""The settings of a node, their validation, and the precedence of their sources.
-
-`Config` is the single definition, from which `load`, the command-line flags and docs/configuration.md are derived.
-Addresses are validated as text, without network access.
-"""
+"""The table of a node's settings, from which the loader, the flags and docs/configuration.md are derived."""
 
 from __future__ import annotations
 
 import dataclasses
-import importlib.util
-import itertools
-import logging
-import os
 import re
-import socket
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any, Literal, get_args
 
-from gossip_grpc.common import input_files, parsing
+from gossip_grpc.common import parsing
 from gossip_grpc.core.members.peer_selection import SelectorKind
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.model.limits import Limits, is_name
 from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS, WAN_TIMEOUTS, PeerTimeouts
 from gossip_grpc.core.replica.digests import Strategy
-from gossip_grpc.errors import ConfigError
-from gossip_grpc.process.config import addresses, ineffective
+from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.rules import (
     AddressList,
     AddressText,
@@ -39,9 +28,6 @@ from gossip_grpc.process.config.rules import (
     Tags,
     TextRule,
     Time,
-    expand_home,
-    format_value,
-    likely_mistake,
 )
 
 LogFormat = Literal["auto", "json", "console"]
@@ -54,49 +40,6 @@ ClockKind = Literal["hybrid", "logical"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
 PREFIX = "GOSSIP_"
-DEFAULTS_PREFIX = "DEFAULT_GOSSIP_"
-"""For deployment tools, which cannot know a node's version: unknown settings with this prefix are ignored."""
-
-OPTIONAL_ENGINE = DEFAULTS_PREFIX + "OPTIONAL_ENGINE"
-"""The last release's unit and manifests name the default of `client_engine` this way."""
-
-OTHER_VARIABLES = (
-    "GOSSIP_CONFIG",
-    "GOSSIP_ADDRESS",
-    "GOSSIP_TLS_CA",
-    "GOSSIP_TLS_CERT",
-    "GOSSIP_TLS_KEY",
-    "GOSSIP_TLS_NAME",
-    "GOSSIP_TOKEN",
-    "GOSSIP_TOKEN_FILE",
-)
-"""Environment variables that have the prefix but are not node settings."""
-
-LIMITER_VARIABLES = ("GOSSIP_BATCH_AFTER", "GOSSIP_PIPELINING")
-"""Variables that only applications read, so the Helm chart does not offer them."""
-
-HANDLER_VARIABLES = (
-    "GOSSIP_EVENT",
-    "GOSSIP_MEMBER",
-    "GOSSIP_MEMBER_ADDRESS",
-    "GOSSIP_TOPIC",
-    "GOSSIP_QUERY",
-    "GOSSIP_QUERY_FROM",
-    "GOSSIP_QUERY_ID",
-)
-"""Environment variables that the commands of handlers and responders receive. Such a command may start a node."""
-
-_SERVICE_LINK = re.compile(
-    r"""GOSSIP_(.+_)?(
-        SERVICE_(HOST|PORT(_\w+)?)=.*                # Kubernetes: of each Service in the namespace
-        |PORT(_\d+_(TCP|UDP|SCTP))?=(tcp|udp|sctp)://.*  # and of Docker: of each linked container
-        |PORT_\d+_(TCP|UDP|SCTP)_(PROTO|PORT|ADDR)=.*
-        |NAME=/.+/.+                                 # Docker alone
-        |ENV_\w+=.*
-    )""",
-    re.VERBOSE | re.DOTALL,
-)
-"""Variables that Kubernetes and Docker inject if the name of a service or linked container starts with "gossip"."""
 
 
 def _setting(value: Any, **description: Any) -> Any:
@@ -127,12 +70,12 @@ PROFILES: dict[str, dict[str, float]] = {
 """The defaults of each profile, which explicit settings override. All profiles cover the same settings."""
 
 
-class _ByProfile(float):
+class ByProfile(float):
     """A default that comes from the profile. The type distinguishes it from the same number set explicitly."""
 
 
 def _by_profile(name: str) -> Any:
-    return _ByProfile(PROFILES["lan"][name])
+    return ByProfile(PROFILES["lan"][name])
 
 
 LISTENERS = ("peer_listen", "client_listen", "http_listen", "dns_listen")
@@ -148,7 +91,7 @@ _LIMITS = Limits()
 _DETECTOR = DetectorSettings()
 # The ranges of the limits keep messages below gRPC's maximum of 4 MiB: a full chunk, one more record with the largest
 # key and value, and the digests of a large cluster.
-_NAME_SYNTAX = "1 to 128 characters of A-Z, a-z, 0-9, '.', '_' and '-'"
+NAME_SYNTAX = "1 to 128 characters of A-Z, a-z, 0-9, '.', '_' and '-'"
 
 
 def _is_name_or_empty(text: str) -> bool:
@@ -191,16 +134,12 @@ def _tls_file(listener: str, part: str, contents: str) -> Any:
 
 
 @dataclass(frozen=True, kw_only=True)
-class Config:
-    """The validated, immutable settings of one node. docs/configuration.md describes each of them.
-
-    Raises:
-        ConfigError: a value is invalid. The message has one line for each problem.
-    """
+class NodeSettings:
+    """The table of settings, and the values that follow from them. `Config` adds the validation."""
 
     node_id: str = _setting(
         "",
-        rule=TextRule(accepts=_is_name_or_empty, allowed=f"{_NAME_SYNTAX}; empty for the host name"),
+        rule=TextRule(accepts=_is_name_or_empty, allowed=f"{NAME_SYNTAX}; empty for the host name"),
         help="The node's name. It must be unique in the cluster and stable across restarts.",
         trade_off="If a live node already has the name, the new node exits with code 4. A name that changes on "
         "every start leaves a dead member behind each time.",
@@ -209,7 +148,7 @@ class Config:
     )
     cluster: str = _setting(
         "default",
-        rule=TextRule(accepts=is_name, allowed=_NAME_SYNTAX),
+        rule=TextRule(accepts=is_name, allowed=NAME_SYNTAX),
         help="The cluster's name. A node rejects nodes of other clusters before exchanging any state.",
         trade_off="Two clusters with the same name merge permanently as soon as their nodes connect.",
         flag="--cluster",
@@ -623,42 +562,6 @@ class Config:
         "stock gRPC clients.",
     )
 
-    def __post_init__(self) -> None:
-        values: dict[str, Any] = {}
-        problems = []
-        profile = PROFILES[self.profile] if self.profile in tuple(PROFILES) else {}
-        for name, setting in SETTINGS.items():
-            given = getattr(self, name)
-            if isinstance(given, _ByProfile):
-                given = profile.get(name, float(given))
-            try:
-                values[name] = setting.rule.check(given)
-            except ValueError as error:
-                problems.append(_invalid_value_message(name, "argument", given, str(error)))
-        problems += _complete_and_check(values, lambda _: "argument")
-        _raise_problems(problems)
-        for name, value in values.items():
-            object.__setattr__(self, name, value)
-
-    @classmethod
-    def from_env(cls, **overrides: Any) -> Config:
-        """Read the settings as `gossip-grpc node` does: from `GOSSIP_` variables, and the file in `GOSSIP_CONFIG`.
-
-        Keyword arguments override both. Settings that look like mistakes are logged to the logger `gossip_grpc`.
-
-        Raises:
-            ConfigError: the configuration is invalid. The message has one line for each problem.
-        """
-        if unknown := overrides.keys() - SETTINGS.keys():
-            raise TypeError(f"unexpected keyword argument: {parsing.unknown_name_message(min(unknown), SETTINGS)}")
-        loaded = load(flags={}, environ=os.environ, file=None, arguments=overrides)
-        warnings, source = list(loaded.warnings), loaded.sources["client_engine"]
-        if loaded.config.client_engine != "grpcio" and not source.startswith(f"environment {DEFAULTS_PREFIX}"):
-            warnings.append(f"client_engine ({source}): has no effect in an embedded node, which always uses grpcio")
-        for warning in warnings:
-            logging.getLogger("gossip_grpc").warning("a setting may be wrong: %s", warning)
-        return loaded.config
-
     @property
     def limits(self) -> Limits:
         """The limits that the core enforces."""
@@ -696,315 +599,13 @@ class Config:
         return addresses.join(host, given or port)
 
 
-SETTINGS: dict[str, SettingRule] = {field.name: field.metadata["setting"] for field in dataclasses.fields(Config)}
-"""All settings by name, in the order of `Config`."""
-
-
-@dataclass(frozen=True)
-class Loaded:
-    """A configuration, with the source of each value.
-
-    Attributes:
-        sources: by setting: "flag --zone", "environment GOSSIP_STRATEGY", "file node.toml", "profile wan" or "default".
-        ignored: variables that start with GOSSIP_ but were injected by Kubernetes or Docker.
-        warnings: a warning for each accepted value that looks like a mistake, or has no effect.
-    """
-
-    config: Config
-    sources: dict[str, str]
-    ignored: tuple[str, ...] = ()
-    warnings: tuple[str, ...] = ()
-
-
-class _GivenValues:
-    """Collects the values of all sources, the weakest source first. The errors of invalid ones go to `problems`."""
-
-    def __init__(self, problems: list[str]) -> None:
-        self.values = defaults()
-        self.sources = dict.fromkeys(SETTINGS, "default")
-        self.invalid: set[str] = set()
-        self.suspicious: list[str] = []
-        self._problems = problems
-        self._tags: dict[str, Any] = {}  # by source, including those that another source replaces
-
-    def set_value(self, name: str, source: str, given: object, convert: Callable[[Any], object]) -> None:
-        try:
-            value = convert(given)
-        except ValueError as error:
-            self._problems.append(_invalid_value_message(name, source, given, str(error)))
-            self.invalid.add(name)
-            if name == "tags" and isinstance(given, Mapping):  # such as `join = [...]` below [tags]
-                self._problems += ineffective.list_misplaced_settings(given, source, self.values)
-            return
-        self.values[name], self.sources[name] = value, source
-        if name == "tags":
-            self._tags[source] = value
-        if warning := likely_mistake(SETTINGS[name].rule, given, value):
-            self.suspicious.append(f"{name} ({source}): {warning}")
-
-    def set_flags(self, flags: Mapping[str, object]) -> None:
-        for name, given in flags.items():
-            setting = SETTINGS.get(name)
-            if setting is None or not setting.flag:
-                raise TypeError(f"there is no flag for {name!r}")
-            if given not in (None, (), []):
-                convert = getattr(setting.rule, "from_flags", None) if isinstance(given, list | tuple) else None
-                self.set_value(name, f"flag {setting.flag}", given, convert or setting.rule.check)
-
-    def list_ineffective(self, environ: Mapping[str, str]) -> Iterable[str]:
-        """Yield a warning for everything that looks like a setting, and has no effect."""
-        for source, tags in self._tags.items():
-            yield from ineffective.list_misplaced_settings(tags, source, self.values)
-        changed = {  # a deployment tool sets its defaults without knowing the other settings
-            name: self.sources[name]
-            for name, default in defaults().items()
-            if self.values[name] != default and not self.sources[name].startswith(f"environment {DEFAULTS_PREFIX}")
-        }
-        yield from ineffective.list_unmet_requirements(self.values, changed)
-        yield from ineffective.list_ignored_variables(environ, self.values)
-
-
-def load(
-    *,
-    flags: Mapping[str, object],
-    environ: Mapping[str, str],
-    file: Path | str | None,
-    arguments: Mapping[str, object] | None = None,
-) -> Loaded:
-    """Load the configuration. Precedence is flags, environment, TOML file, `DEFAULTS_PREFIX`, profile, defaults.
-
-    Every given value is validated, even if another source overrides it.
-
-    Args:
-        flags: command-line values by setting, typed or as text. None and empty sequences count as not given. Tags may
-            be a sequence of NAME=VALUE.
-        environ: the environment. Empty variables and those without one of the two prefixes are ignored.
-        file: the TOML file; None to use GOSSIP_CONFIG.
-        arguments: keyword arguments of `Config`, which override all other sources.
-
-    Raises:
-        ConfigError: the configuration is invalid. The message has one line for each problem.
-    """
-    path = parsing.unquote(str(file) if file is not None else environ.get("GOSSIP_CONFIG", ""))
-    table, problems = _read_file(path)
-    readable = not problems
-    collected = _GivenValues(problems)
-    values, sources, set_value = collected.values, collected.sources, collected.set_value
-    if parsing.unquote(text := environ.get(OPTIONAL_ENGINE, "")):
-        set_value("client_engine", f"environment {OPTIONAL_ENGINE}", text, SETTINGS["client_engine"].rule.check)
-    for name, known in SETTINGS.items():
-        if parsing.unquote(text := environ.get(variable := DEFAULTS_PREFIX + name.upper(), "")):
-            set_value(name, f"environment {variable}", text, known.rule.check)
-    for name, given in table.items():
-        if name in SETTINGS:
-            set_value(name, f"file {path}", given, SETTINGS[name].rule.check)
-        else:
-            problems.append(
-                _unknown_setting_message(format_value(name), f"file {path}", name, SETTINGS, "correct or remove it")
-            )
-    variables = {PREFIX + name.upper(): name for name in SETTINGS}
-    accepted = [*variables, *OTHER_VARIABLES, *LIMITER_VARIABLES]
-    ignored = tuple(sorted(name for name, text in environ.items() if _SERVICE_LINK.fullmatch(f"{name}={text}")))
-    for variable, text in sorted(environ.items()):
-        if variable in variables and parsing.unquote(text):
-            name = variables[variable]
-            set_value(name, f"environment {variable}", text, SETTINGS[name].rule.check)
-        elif variable.startswith(PREFIX) and variable not in {*accepted, *HANDLER_VARIABLES, *ignored}:
-            # Do not show its value, which may be a secret.
-            problems.append(
-                _unknown_setting_message(variable, "environment", variable, accepted, f"correct or unset {variable}")
-            )
-    collected.set_flags(flags)
-    suspicious = [*collected.suspicious, *_replace_missing_engine(values, sources)]
-    for name, value in (arguments or {}).items():
-        set_value(name, "argument", value, SETTINGS[name].rule.check)
-    if readable:
-        valid = {name: value for name, value in values.items() if name not in collected.invalid}
-        problems += _complete_and_check(valid, lambda name: sources[name])
-    _raise_problems(problems)
-    config = Config(**values)
-    by_profile = _find_profile_sources(config.profile, sources)
-    listed = (f"initial_voters ({sources['initial_voters']}): {text}" for text in _check_initial_voters(config))
-    return Loaded(
-        config,
-        sources | by_profile,
-        ignored,
-        (*suspicious, *listed, *collected.list_ineffective(environ)),
-    )
-
-
-def _find_profile_sources(profile: str, sources: Mapping[str, str]) -> dict[str, str]:
-    """Return the sources of the settings whose values come from a chosen profile."""
-    names = PROFILES[profile] if sources["profile"] != "default" else {}
-    return {name: f"profile {profile}" for name in names if sources[name] == "default"}
-
-
-def _replace_missing_engine(values: dict[str, Any], sources: dict[str, str]) -> list[str]:
-    """Fall back from an engine that a deployment tool has chosen without knowing the image. Returns a warning."""
-    source = sources["client_engine"]
-    is_suggested = values["client_engine"] == "nghttp2" and source.startswith(f"environment {DEFAULTS_PREFIX}")
-    if not is_suggested or importlib.util.find_spec("ngh2") is not None:
-        return []
-    values["client_engine"], sources["client_engine"] = "grpcio", "default"
-    return [f"client_engine ({source}): the extra nghttp2 is missing, so the node uses grpcio"]
-
-
-def _check_initial_voters(config: Config) -> Iterable[str]:
-    """Yield warnings. None is an error, because each occurs during some rolling change of a correct site."""
-    listed, own = config.initial_voters, config.node_id
-    if not listed:
-        return
-    if config.strict_conditions != "on":
-        yield "the list has no effect without strict_conditions"
-    elif own not in listed:
-        if config.voter == "on":
-            yield f"the list lacks this node's ID, {own}. Add it on each node of the site, or set voter to off"
-    elif config.voter == "off" and config.profile != "wan":
-        yield f"the list has {own}, but voter is off, so the node loses its vote once the site has begun"
-    elif not config.data_dir:
-        yield f"the list has {own}, but without data_dir the node loses its vote in each crash"
-
-
-def _read_file(path: str) -> tuple[dict[str, Any], list[str]]:
-    """Return the settings in a TOML file (none for an empty path), and the problem if it cannot be read."""
-    try:
-        return input_files.read_toml(expand_home(path)) if path else {}, []
-    except (ConfigError, ValueError) as error:
-        return {}, [str(error)]
+SETTINGS: dict[str, SettingRule] = {field.name: field.metadata["setting"] for field in dataclasses.fields(NodeSettings)}
+"""All settings by name, in the order of the table."""
 
 
 def defaults() -> dict[str, Any]:
     """Return the declared default of each setting. None of them depends on the machine."""
     return {
         field.name: {} if field.default is dataclasses.MISSING else field.default
-        for field in dataclasses.fields(Config)
+        for field in dataclasses.fields(NodeSettings)
     }
-
-
-def _complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> list[str]:
-    """Fill in the default node id, and return the problems with settings that depend on each other.
-
-    Args:
-        values: the valid values by setting. Invalid ones are absent.
-        source: returns the source of a setting's value.
-    """
-    problems = []
-    if values.get("node_id") == "":
-        host_name = socket.gethostname()
-        if is_name(host_name):
-            values["node_id"] = host_name
-        else:
-            problems.append(
-                f"node_id (host name): got {format_value(host_name)}, expected {_NAME_SYNTAX}; {_how_to_set('node_id')}"
-            )
-    problems += _port_conflicts(values, source)
-    problems += filter(None, (_security_problem(listener, values, source) for listener in TLS_SETTINGS))
-    problems += filter(None, (_plain_port_problem(name, values, source) for name in ("http_listen", "dns_listen")))
-    certificates = ("cluster_key_file", "client_tls_cert", "peer_tls_cert")
-    if values.get("http_tls", "off") != "off" and not any(values.get(name, True) for name in certificates):
-        problems.append(
-            f"http_tls ({source('http_tls')}): got {format_value(values['http_tls'])}, but the node has no "
-            f"certificate; {_how_to_set('cluster_key_file')}, or set client_tls_cert"
-        )
-    size = Tags.size(values.get("tags", {}))
-    if size > _LIMITS.max_tags_bytes:
-        problems.append(
-            f"tags ({source('tags')}): got {size:,} bytes of names and values, expected at most "
-            f"{_LIMITS.max_tags_bytes:,}; shorten them"
-        )
-    return problems
-
-
-def _port_conflicts(values: Mapping[str, Any], source: Callable[[str], str]) -> Iterable[str]:
-    """Yield a problem for each pair of listeners that use the same port."""
-    given = {name: values[name] for name in LISTENERS if values.get(name)}
-    listen = {name: addresses.parse(text) for name, text in given.items() if not addresses.is_socket(text)}
-    for (first, one), (second, other) in itertools.combinations(listen.items(), 2):
-        same_host = one.host == other.host or one.is_wildcard or other.is_wildcard
-        if same_host and one.port == other.port != 0:
-            yield (
-                f"{second} ({source(second)}): {format_value(values[second])} uses the same port as {first} "
-                f"({source(first)}), which is {format_value(values[first])}; {_how_to_set(second)} to another port"
-            )
-
-
-def _security_problem(listener: str, values: Mapping[str, Any], source: Callable[[str], str]) -> str:
-    """Return the problem with a listener's TLS settings; empty if there is none."""
-    own, name = TLS_SETTINGS[listener], f"{listener}_listen"
-    if not {*own, name, "cluster_key_file", "insecure"} <= values.keys():
-        return ""
-    given = [setting for setting in own if values[setting]]
-    missing = [setting for setting in own if not values[setting]]
-    if missing == ["client_tls_ca"] and values.get("access_file"):
-        missing = []
-    if given and missing:
-        return (
-            f"{given[0]} ({source(given[0])}): got {format_value(values[given[0]])}, but not {' and '.join(missing)}; "
-            f"TLS needs all of {', '.join(own)}; {_how_to_set(missing[0])}"
-        )
-    if addresses.is_socket(values[name]):
-        if not given:
-            return ""
-        return (
-            f"{given[0]} ({source(given[0])}): got {format_value(values[given[0]])}, "
-            f"but {name} is a Unix socket, which uses "
-            f"file permissions instead of TLS; remove {', '.join(given)}"
-        )
-    return _exposure_problem(name, values, source, secured=bool(given))
-
-
-def _exposure_problem(name: str, values: Mapping[str, Any], source: Callable[[str], str], *, secured: bool) -> str:
-    """Return the problem if other machines can reach a listener that has no TLS; otherwise an empty string."""
-    has_key = values["cluster_key_file"] and (name == "peer_listen" or values.get("client_tls", "on") == "on")
-    if secured or has_key or values["insecure"] == "on" or addresses.parse(values[name]).is_loopback:
-        return ""
-    if values["cluster_key_file"]:
-        return (
-            f"client_tls ({source('client_tls')}): got 'off', but "
-            f"{name} ({source(name)}) is {format_value(values[name])}, "
-            f"which is reachable from other machines; remove client_tls, or set {name} to a loopback address such as "
-            "127.0.0.1"
-        )
-    return (
-        f"{name} ({source(name)}): {format_value(values[name])} is "
-        "reachable from other machines, but TLS is not configured; "
-        "listen on 127.0.0.1, start all nodes with --cluster-key-file cluster.key (create it with: gossip-grpc key "
-        "new > cluster.key), or use --insecure on a trusted network"
-    )
-
-
-def _plain_port_problem(name: str, values: Mapping[str, Any], source: Callable[[str], str]) -> str:
-    """Check the exposure of the HTTP or DNS port. The client port's TLS settings count for both."""
-    if not {name, "client_tls_cert", "cluster_key_file", "insecure"} <= values.keys():
-        return ""
-    return values[name] and _exposure_problem(name, values, source, secured=bool(values["client_tls_cert"]))
-
-
-def _raise_problems(problems: list[str]) -> None:
-    if problems:
-        raise ConfigError("\n".join(parsing.escape_controls(" ".join(problem.splitlines())) for problem in problems))
-
-
-def _invalid_value_message(name: str, source: str, given: object, detail: str) -> str:
-    """Return the error line for a value that violates its rule."""
-    kind, _, place = source.partition(" ")
-    advice = {
-        "argument": f"change or omit {name}",
-        "flag": f"change or omit {place}",
-        "environment": f"change or unset {place}",
-        "file": f"change or remove {name} in {place}",
-    }[kind]
-    because = f" ({detail})" if detail else ""
-    return f"{name} ({source}): got {format_value(given)}{because}, expected {SETTINGS[name].rule.allowed}; {advice}"
-
-
-def _unknown_setting_message(name: str, source: str, given: str, names: Iterable[str], advice: str) -> str:
-    """Return the error line for an unknown setting."""
-    near = parsing.nearest_name(given, names)
-    meant = f"did you mean {near}? " if near else ""
-    return f"{name} ({source}): unknown setting (see docs/configuration.md); {meant}{advice}"
-
-
-def _how_to_set(name: str) -> str:
-    """Return advice on how to set a setting that has a flag."""
-    return f"set {SETTINGS[name].flag} or {PREFIX}{name.upper()} or {name} in the TOML file"

@@ -19,15 +19,8 @@ from gossip_grpc import AsyncClient, BlockingNode, Client, Config, GossipError, 
 from gossip_grpc.cli.root import root
 from gossip_grpc.errors import Reason
 from gossip_grpc.node.daemon.process import Exit
-from gossip_grpc.process.config.node_settings import (
-    HANDLER_VARIABLES,
-    LIMITER_VARIABLES,
-    OTHER_VARIABLES,
-    PREFIX,
-    PROFILES,
-    SETTINGS,
-    defaults,
-)
+from gossip_grpc.process.config.loading import HANDLER_VARIABLES, LIMITER_VARIABLES, OTHER_VARIABLES
+from gossip_grpc.process.config.node_settings import PREFIX, PROFILES, SETTINGS, defaults
 from gossip_grpc.process.config.rules import Choice
 
 MODULES: dict[str, list[str]] = {

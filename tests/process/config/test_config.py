@@ -19,7 +19,8 @@ from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.process.config import Config, load
-from gossip_grpc.process.config.node_settings import OTHER_VARIABLES, PROFILES, SETTINGS, TLS_SETTINGS, Loaded, defaults
+from gossip_grpc.process.config.loading import OTHER_VARIABLES, Loaded
+from gossip_grpc.process.config.node_settings import PROFILES, SETTINGS, TLS_SETTINGS, defaults
 from gossip_grpc.process.config.rules import FilePath, Number
 
 

@@ -18,7 +18,7 @@ import pytest
 from gossip_grpc import Config, Node
 from gossip_grpc.node.daemon import process
 from gossip_grpc.node.embedding import bare_node as node_module
-from gossip_grpc.process.config.node_settings import Loaded
+from gossip_grpc.process.config.loading import Loaded
 from gossip_grpc.process.runtime import logs
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
 from gossip_grpc.process.security import cluster_key

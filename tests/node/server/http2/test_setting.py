@@ -16,7 +16,7 @@ from gossip_grpc import AsyncClient, Node
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.embedding.bare_node import BareNode
 from gossip_grpc.node.server.access import certificates
-from gossip_grpc.process.config import node_settings
+from gossip_grpc.process.config import loading
 from gossip_grpc.process.security import ClusterKeyFile
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.node.server.http2.frames import KV, put
@@ -56,9 +56,9 @@ async def test_without_the_extra_the_start_fails_with_the_command_that_installs_
 def test_without_the_extra_a_deployments_default_falls_back_with_a_warning(monkeypatch, variable):
     monkeypatch.setitem(sys.modules, "ngh2", None)
     environ = {variable: "nghttp2"}
-    loaded = node_settings.load(flags={}, environ=environ, file=None)
+    loaded = loading.load(flags={}, environ=environ, file=None)
     assert (loaded.config.client_engine, "the extra nghttp2 is missing" in str(loaded.warnings)) == ("grpcio", True)
-    demanded = node_settings.load(flags={}, environ=environ | {"GOSSIP_CLIENT_ENGINE": "nghttp2"}, file=None)
+    demanded = loading.load(flags={}, environ=environ | {"GOSSIP_CLIENT_ENGINE": "nghttp2"}, file=None)
     assert demanded.config.client_engine == "nghttp2"
 
 

@@ -1,0 +1,142 @@
+"""The rules for settings that depend on each other, such as a listener and its TLS. No check uses the network."""
+
+from __future__ import annotations
+
+import itertools
+import socket
+from collections.abc import Callable, Iterable, Mapping
+from typing import Any
+
+from gossip_grpc.core.model.limits import Limits, is_name
+from gossip_grpc.process.config import addresses
+from gossip_grpc.process.config.node_settings import (
+    LISTENERS,
+    NAME_SYNTAX,
+    PREFIX,
+    SETTINGS,
+    TLS_SETTINGS,
+    NodeSettings,
+)
+from gossip_grpc.process.config.rules import (
+    Tags,
+    format_value,
+)
+
+
+def check_initial_voters(config: NodeSettings) -> Iterable[str]:
+    """Yield warnings. None is an error, because each occurs during some rolling change of a correct site."""
+    listed, own = config.initial_voters, config.node_id
+    if not listed:
+        return
+    if config.strict_conditions != "on":
+        yield "the list has no effect without strict_conditions"
+    elif own not in listed:
+        if config.voter == "on":
+            yield f"the list lacks this node's ID, {own}. Add it on each node of the site, or set voter to off"
+    elif config.voter == "off" and config.profile != "wan":
+        yield f"the list has {own}, but voter is off, so the node loses its vote once the site has begun"
+    elif not config.data_dir:
+        yield f"the list has {own}, but without data_dir the node loses its vote in each crash"
+
+
+def complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> list[str]:
+    """Fill in the default node id, and return the problems with settings that depend on each other.
+
+    Args:
+        values: the valid values by setting. Invalid ones are absent.
+        source: returns the source of a setting's value.
+    """
+    problems = []
+    if values.get("node_id") == "":
+        host_name = socket.gethostname()
+        if is_name(host_name):
+            values["node_id"] = host_name
+        else:
+            problems.append(
+                f"node_id (host name): got {format_value(host_name)}, expected {NAME_SYNTAX}; {_how_to_set('node_id')}"
+            )
+    problems += _port_conflicts(values, source)
+    problems += filter(None, (_security_problem(listener, values, source) for listener in TLS_SETTINGS))
+    problems += filter(None, (_plain_port_problem(name, values, source) for name in ("http_listen", "dns_listen")))
+    certificates = ("cluster_key_file", "client_tls_cert", "peer_tls_cert")
+    if values.get("http_tls", "off") != "off" and not any(values.get(name, True) for name in certificates):
+        problems.append(
+            f"http_tls ({source('http_tls')}): got {format_value(values['http_tls'])}, but the node has no "
+            f"certificate; {_how_to_set('cluster_key_file')}, or set client_tls_cert"
+        )
+    size = Tags.size(values.get("tags", {}))
+    if size > (most := Limits().max_tags_bytes):
+        problems.append(
+            f"tags ({source('tags')}): got {size:,} bytes of names and values, expected at most {most:,}; shorten them"
+        )
+    return problems
+
+
+def _port_conflicts(values: Mapping[str, Any], source: Callable[[str], str]) -> Iterable[str]:
+    """Yield a problem for each pair of listeners that use the same port."""
+    given = {name: values[name] for name in LISTENERS if values.get(name)}
+    listen = {name: addresses.parse(text) for name, text in given.items() if not addresses.is_socket(text)}
+    for (first, one), (second, other) in itertools.combinations(listen.items(), 2):
+        same_host = one.host == other.host or one.is_wildcard or other.is_wildcard
+        if same_host and one.port == other.port != 0:
+            yield (
+                f"{second} ({source(second)}): {format_value(values[second])} uses the same port as {first} "
+                f"({source(first)}), which is {format_value(values[first])}; {_how_to_set(second)} to another port"
+            )
+
+
+def _security_problem(listener: str, values: Mapping[str, Any], source: Callable[[str], str]) -> str:
+    """Return the problem with a listener's TLS settings; empty if there is none."""
+    own, name = TLS_SETTINGS[listener], f"{listener}_listen"
+    if not {*own, name, "cluster_key_file", "insecure"} <= values.keys():
+        return ""
+    given = [setting for setting in own if values[setting]]
+    missing = [setting for setting in own if not values[setting]]
+    if missing == ["client_tls_ca"] and values.get("access_file"):
+        missing = []
+    if given and missing:
+        return (
+            f"{given[0]} ({source(given[0])}): got {format_value(values[given[0]])}, but not {' and '.join(missing)}; "
+            f"TLS needs all of {', '.join(own)}; {_how_to_set(missing[0])}"
+        )
+    if addresses.is_socket(values[name]):
+        if not given:
+            return ""
+        return (
+            f"{given[0]} ({source(given[0])}): got {format_value(values[given[0]])}, "
+            f"but {name} is a Unix socket, which uses "
+            f"file permissions instead of TLS; remove {', '.join(given)}"
+        )
+    return _exposure_problem(name, values, source, secured=bool(given))
+
+
+def _exposure_problem(name: str, values: Mapping[str, Any], source: Callable[[str], str], *, secured: bool) -> str:
+    """Return the problem if other machines can reach a listener that has no TLS; otherwise an empty string."""
+    has_key = values["cluster_key_file"] and (name == "peer_listen" or values.get("client_tls", "on") == "on")
+    if secured or has_key or values["insecure"] == "on" or addresses.parse(values[name]).is_loopback:
+        return ""
+    if values["cluster_key_file"]:
+        return (
+            f"client_tls ({source('client_tls')}): got 'off', but "
+            f"{name} ({source(name)}) is {format_value(values[name])}, "
+            f"which is reachable from other machines; remove client_tls, or set {name} to a loopback address such as "
+            "127.0.0.1"
+        )
+    return (
+        f"{name} ({source(name)}): {format_value(values[name])} is "
+        "reachable from other machines, but TLS is not configured; "
+        "listen on 127.0.0.1, start all nodes with --cluster-key-file cluster.key (create it with: gossip-grpc key "
+        "new > cluster.key), or use --insecure on a trusted network"
+    )
+
+
+def _plain_port_problem(name: str, values: Mapping[str, Any], source: Callable[[str], str]) -> str:
+    """Check the exposure of the HTTP or DNS port. The client port's TLS settings count for both."""
+    if not {name, "client_tls_cert", "cluster_key_file", "insecure"} <= values.keys():
+        return ""
+    return values[name] and _exposure_problem(name, values, source, secured=bool(values["client_tls_cert"]))
+
+
+def _how_to_set(name: str) -> str:
+    """Return advice on how to set a setting that has a flag."""
+    return f"set {SETTINGS[name].flag} or {PREFIX}{name.upper()} or {name} in the TOML file"

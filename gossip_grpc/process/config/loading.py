@@ -1,0 +1,294 @@
+"""Builds a validated `Config` from arguments, flags, the environment and a TOML file."""
+
+from __future__ import annotations
+
+import importlib.util
+import logging
+import os
+import re
+from collections.abc import Callable, Iterable, Mapping
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any
+
+from gossip_grpc.common import input_files, parsing
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.process.config import ineffective
+from gossip_grpc.process.config.cross_checks import check_initial_voters, complete_and_check
+from gossip_grpc.process.config.node_settings import PREFIX, PROFILES, SETTINGS, ByProfile, NodeSettings, defaults
+from gossip_grpc.process.config.rules import (
+    expand_home,
+    format_value,
+    likely_mistake,
+)
+
+DEFAULTS_PREFIX = "DEFAULT_GOSSIP_"
+"""For deployment tools, which cannot know a node's version: unknown settings with this prefix are ignored."""
+
+OPTIONAL_ENGINE = DEFAULTS_PREFIX + "OPTIONAL_ENGINE"
+"""The last release's unit and manifests name the default of `client_engine` this way."""
+
+OTHER_VARIABLES = (
+    "GOSSIP_CONFIG",
+    "GOSSIP_ADDRESS",
+    "GOSSIP_TLS_CA",
+    "GOSSIP_TLS_CERT",
+    "GOSSIP_TLS_KEY",
+    "GOSSIP_TLS_NAME",
+    "GOSSIP_TOKEN",
+    "GOSSIP_TOKEN_FILE",
+)
+"""Environment variables that have the prefix but are not node settings."""
+
+LIMITER_VARIABLES = ("GOSSIP_BATCH_AFTER", "GOSSIP_PIPELINING")
+"""Variables that only applications read, so the Helm chart does not offer them."""
+
+HANDLER_VARIABLES = (
+    "GOSSIP_EVENT",
+    "GOSSIP_MEMBER",
+    "GOSSIP_MEMBER_ADDRESS",
+    "GOSSIP_TOPIC",
+    "GOSSIP_QUERY",
+    "GOSSIP_QUERY_FROM",
+    "GOSSIP_QUERY_ID",
+)
+"""Environment variables that the commands of handlers and responders receive. Such a command may start a node."""
+
+_SERVICE_LINK = re.compile(
+    r"""GOSSIP_(.+_)?(
+        SERVICE_(HOST|PORT(_\w+)?)=.*                # Kubernetes: of each Service in the namespace
+        |PORT(_\d+_(TCP|UDP|SCTP))?=(tcp|udp|sctp)://.*  # and of Docker: of each linked container
+        |PORT_\d+_(TCP|UDP|SCTP)_(PROTO|PORT|ADDR)=.*
+        |NAME=/.+/.+                                 # Docker alone
+        |ENV_\w+=.*
+    )""",
+    re.VERBOSE | re.DOTALL,
+)
+"""Variables that Kubernetes and Docker inject if the name of a service or linked container starts with "gossip"."""
+
+
+@dataclass(frozen=True, kw_only=True)
+class Config(NodeSettings):
+    """The validated, immutable settings of one node. docs/configuration.md describes each of them.
+
+    Raises:
+        ConfigError: a value is invalid. The message has one line for each problem.
+    """
+
+    def __post_init__(self) -> None:
+        values: dict[str, Any] = {}
+        problems = []
+        profile = PROFILES[self.profile] if self.profile in tuple(PROFILES) else {}
+        for name, setting in SETTINGS.items():
+            given = getattr(self, name)
+            if isinstance(given, ByProfile):
+                given = profile.get(name, float(given))
+            try:
+                values[name] = setting.rule.check(given)
+            except ValueError as error:
+                problems.append(_invalid_value_message(name, "argument", given, str(error)))
+        problems += complete_and_check(values, lambda _: "argument")
+        _raise_problems(problems)
+        for name, value in values.items():
+            object.__setattr__(self, name, value)
+
+    @classmethod
+    def from_env(cls, **overrides: Any) -> Config:
+        """Read the settings as `gossip-grpc node` does: from `GOSSIP_` variables, and the file in `GOSSIP_CONFIG`.
+
+        Keyword arguments override both. Settings that look like mistakes are logged to the logger `gossip_grpc`.
+
+        Raises:
+            ConfigError: the configuration is invalid. The message has one line for each problem.
+        """
+        if unknown := overrides.keys() - SETTINGS.keys():
+            raise TypeError(f"unexpected keyword argument: {parsing.unknown_name_message(min(unknown), SETTINGS)}")
+        loaded = load(flags={}, environ=os.environ, file=None, arguments=overrides)
+        warnings, source = list(loaded.warnings), loaded.sources["client_engine"]
+        if loaded.config.client_engine != "grpcio" and not source.startswith(f"environment {DEFAULTS_PREFIX}"):
+            warnings.append(f"client_engine ({source}): has no effect in an embedded node, which always uses grpcio")
+        for warning in warnings:
+            logging.getLogger("gossip_grpc").warning("a setting may be wrong: %s", warning)
+        return loaded.config
+
+
+@dataclass(frozen=True)
+class Loaded:
+    """A configuration, with the source of each value.
+
+    Attributes:
+        sources: by setting: "flag --zone", "environment GOSSIP_STRATEGY", "file node.toml", "profile wan" or "default".
+        ignored: variables that start with GOSSIP_ but were injected by Kubernetes or Docker.
+        warnings: a warning for each accepted value that looks like a mistake, or has no effect.
+    """
+
+    config: Config
+    sources: dict[str, str]
+    ignored: tuple[str, ...] = ()
+    warnings: tuple[str, ...] = ()
+
+
+class _GivenValues:
+    """Collects the values of all sources, the weakest source first. The errors of invalid ones go to `problems`."""
+
+    def __init__(self, problems: list[str]) -> None:
+        self.values = defaults()
+        self.sources = dict.fromkeys(SETTINGS, "default")
+        self.invalid: set[str] = set()
+        self.suspicious: list[str] = []
+        self._problems = problems
+        self._tags: dict[str, Any] = {}  # by source, including those that another source replaces
+
+    def set_value(self, name: str, source: str, given: object, convert: Callable[[Any], object]) -> None:
+        try:
+            value = convert(given)
+        except ValueError as error:
+            self._problems.append(_invalid_value_message(name, source, given, str(error)))
+            self.invalid.add(name)
+            if name == "tags" and isinstance(given, Mapping):  # such as `join = [...]` below [tags]
+                self._problems += ineffective.list_misplaced_settings(given, source, self.values)
+            return
+        self.values[name], self.sources[name] = value, source
+        if name == "tags":
+            self._tags[source] = value
+        if warning := likely_mistake(SETTINGS[name].rule, given, value):
+            self.suspicious.append(f"{name} ({source}): {warning}")
+
+    def set_flags(self, flags: Mapping[str, object]) -> None:
+        for name, given in flags.items():
+            setting = SETTINGS.get(name)
+            if setting is None or not setting.flag:
+                raise TypeError(f"there is no flag for {name!r}")
+            if given not in (None, (), []):
+                convert = getattr(setting.rule, "from_flags", None) if isinstance(given, list | tuple) else None
+                self.set_value(name, f"flag {setting.flag}", given, convert or setting.rule.check)
+
+    def list_ineffective(self, environ: Mapping[str, str]) -> Iterable[str]:
+        """Yield a warning for everything that looks like a setting, and has no effect."""
+        for source, tags in self._tags.items():
+            yield from ineffective.list_misplaced_settings(tags, source, self.values)
+        changed = {  # a deployment tool sets its defaults without knowing the other settings
+            name: self.sources[name]
+            for name, default in defaults().items()
+            if self.values[name] != default and not self.sources[name].startswith(f"environment {DEFAULTS_PREFIX}")
+        }
+        yield from ineffective.list_unmet_requirements(self.values, changed)
+        yield from ineffective.list_ignored_variables(environ, self.values)
+
+
+def load(
+    *,
+    flags: Mapping[str, object],
+    environ: Mapping[str, str],
+    file: Path | str | None,
+    arguments: Mapping[str, object] | None = None,
+) -> Loaded:
+    """Load the configuration. Precedence is flags, environment, TOML file, `DEFAULTS_PREFIX`, profile, defaults.
+
+    Every given value is validated, even if another source overrides it.
+
+    Args:
+        flags: command-line values by setting, typed or as text. None and empty sequences count as not given. Tags may
+            be a sequence of NAME=VALUE.
+        environ: the environment. Empty variables and those without one of the two prefixes are ignored.
+        file: the TOML file; None to use GOSSIP_CONFIG.
+        arguments: keyword arguments of `Config`, which override all other sources.
+
+    Raises:
+        ConfigError: the configuration is invalid. The message has one line for each problem.
+    """
+    path = parsing.unquote(str(file) if file is not None else environ.get("GOSSIP_CONFIG", ""))
+    table, problems = _read_file(path)
+    readable = not problems
+    collected = _GivenValues(problems)
+    values, sources, set_value = collected.values, collected.sources, collected.set_value
+    if parsing.unquote(text := environ.get(OPTIONAL_ENGINE, "")):
+        set_value("client_engine", f"environment {OPTIONAL_ENGINE}", text, SETTINGS["client_engine"].rule.check)
+    for name, known in SETTINGS.items():
+        if parsing.unquote(text := environ.get(variable := DEFAULTS_PREFIX + name.upper(), "")):
+            set_value(name, f"environment {variable}", text, known.rule.check)
+    for name, given in table.items():
+        if name in SETTINGS:
+            set_value(name, f"file {path}", given, SETTINGS[name].rule.check)
+        else:
+            problems.append(
+                _unknown_setting_message(format_value(name), f"file {path}", name, SETTINGS, "correct or remove it")
+            )
+    variables = {PREFIX + name.upper(): name for name in SETTINGS}
+    accepted = [*variables, *OTHER_VARIABLES, *LIMITER_VARIABLES]
+    ignored = tuple(sorted(name for name, text in environ.items() if _SERVICE_LINK.fullmatch(f"{name}={text}")))
+    for variable, text in sorted(environ.items()):
+        if variable in variables and parsing.unquote(text):
+            name = variables[variable]
+            set_value(name, f"environment {variable}", text, SETTINGS[name].rule.check)
+        elif variable.startswith(PREFIX) and variable not in {*accepted, *HANDLER_VARIABLES, *ignored}:
+            # Do not show its value, which may be a secret.
+            problems.append(
+                _unknown_setting_message(variable, "environment", variable, accepted, f"correct or unset {variable}")
+            )
+    collected.set_flags(flags)
+    suspicious = [*collected.suspicious, *_replace_missing_engine(values, sources)]
+    for name, value in (arguments or {}).items():
+        set_value(name, "argument", value, SETTINGS[name].rule.check)
+    if readable:
+        valid = {name: value for name, value in values.items() if name not in collected.invalid}
+        problems += complete_and_check(valid, lambda name: sources[name])
+    _raise_problems(problems)
+    config = Config(**values)
+    by_profile = _find_profile_sources(config.profile, sources)
+    listed = (f"initial_voters ({sources['initial_voters']}): {text}" for text in check_initial_voters(config))
+    return Loaded(
+        config,
+        sources | by_profile,
+        ignored,
+        (*suspicious, *listed, *collected.list_ineffective(environ)),
+    )
+
+
+def _find_profile_sources(profile: str, sources: Mapping[str, str]) -> dict[str, str]:
+    """Return the sources of the settings whose values come from a chosen profile."""
+    names = PROFILES[profile] if sources["profile"] != "default" else {}
+    return {name: f"profile {profile}" for name in names if sources[name] == "default"}
+
+
+def _replace_missing_engine(values: dict[str, Any], sources: dict[str, str]) -> list[str]:
+    """Fall back from an engine that a deployment tool has chosen without knowing the image. Returns a warning."""
+    source = sources["client_engine"]
+    is_suggested = values["client_engine"] == "nghttp2" and source.startswith(f"environment {DEFAULTS_PREFIX}")
+    if not is_suggested or importlib.util.find_spec("ngh2") is not None:
+        return []
+    values["client_engine"], sources["client_engine"] = "grpcio", "default"
+    return [f"client_engine ({source}): the extra nghttp2 is missing, so the node uses grpcio"]
+
+
+def _read_file(path: str) -> tuple[dict[str, Any], list[str]]:
+    """Return the settings in a TOML file (none for an empty path), and the problem if it cannot be read."""
+    try:
+        return input_files.read_toml(expand_home(path)) if path else {}, []
+    except (ConfigError, ValueError) as error:
+        return {}, [str(error)]
+
+
+def _raise_problems(problems: list[str]) -> None:
+    if problems:
+        raise ConfigError("\n".join(parsing.escape_controls(" ".join(problem.splitlines())) for problem in problems))
+
+
+def _invalid_value_message(name: str, source: str, given: object, detail: str) -> str:
+    """Return the error line for a value that violates its rule."""
+    kind, _, place = source.partition(" ")
+    advice = {
+        "argument": f"change or omit {name}",
+        "flag": f"change or omit {place}",
+        "environment": f"change or unset {place}",
+        "file": f"change or remove {name} in {place}",
+    }[kind]
+    because = f" ({detail})" if detail else ""
+    return f"{name} ({source}): got {format_value(given)}{because}, expected {SETTINGS[name].rule.allowed}; {advice}"
+
+
+def _unknown_setting_message(name: str, source: str, given: str, names: Iterable[str], advice: str) -> str:
+    """Return the error line for an unknown setting."""
+    near = parsing.nearest_name(given, names)
+    meant = f"did you mean {near}? " if near else ""
+    return f"{name} ({source}): unknown setting (see docs/configuration.md); {meant}{advice}"
