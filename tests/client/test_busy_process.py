@@ -6,7 +6,7 @@ from gossip_grpc import BlockingNode, Client
 from gossip_grpc.client.operations.kv_watches import watch_entries
 from gossip_grpc.client.streaming import pacing
 from gossip_grpc.node.embedding.blocking import MAX_EVENTS_PER_HANDOVER
-from gossip_grpc.node.watch import log
+from gossip_grpc.node.watch import key_log
 from tests.support.nodes import config, wait_until
 from tests.support.processes import DEADLINE
 from tests.support.timing import CALL_TIMEOUT
@@ -28,14 +28,14 @@ def test_a_blocking_node_reads_a_bounded_number_of_events_ahead():
 
 
 def test_a_watch_changes_its_pace_without_a_visible_event(monkeypatch):
-    intervals, create_batcher = [], log.ResponseBatcher
+    intervals, create_batcher = [], key_log.ResponseBatcher
 
     def toggle_pace(pacer, _):
         pacer.interval = 0.0 if pacer.interval else 0.01
         return pacer.interval != intervals[-1] and len(intervals) < 3
 
     monkeypatch.setattr(pacing.ReadPacer, "on_message", toggle_pace)
-    monkeypatch.setattr(log, "ResponseBatcher", lambda *args: intervals.append(args[-1]) or create_batcher(*args))
+    monkeypatch.setattr(key_log, "ResponseBatcher", lambda *args: intervals.append(args[-1]) or create_batcher(*args))
     with BlockingNode(config()) as node, Client(node.client_address, timeout=CALL_TIMEOUT) as client:
         watch = client.kv.watch()
         assert watch.read(DEADLINE).kind == "current"

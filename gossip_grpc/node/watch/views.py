@@ -25,20 +25,12 @@ from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 from gossip_grpc.node.response_budget import try_reserve_room
 from gossip_grpc.node.watch.batches import PackedResponses
+from gossip_grpc.node.watch.cursor import WatchView, follow_log, scope_checksum
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
-from gossip_grpc.node.watch.log import (
-    ENTRY_OVERHEAD_BYTES,
-    LogEntry,
-    ResponseCache,
-    Watchers,
-    WatchLog,
-    WatchView,
-    continues_batch,
-    event_size,
-    follow_log,
-    scope_checksum,
-)
+from gossip_grpc.node.watch.key_log import event_size
+from gossip_grpc.node.watch.log import ENTRY_OVERHEAD_BYTES, LogEntry, ResponseCache, WatchLog, continues_batch
 from gossip_grpc.node.watch.notices import GapNotice, Notice, PositionNotice
+from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.wire import common, digests, members
 from gossip_grpc.node.wire.common import encode_moment
 

@@ -26,8 +26,10 @@ from gossip_grpc.core.replica.usage import BYTES_PER_RECORD
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import event_pb2, event_pb2_grpc
 from gossip_grpc.node.embedding.node import Node
-from gossip_grpc.node.watch import log, views
-from gossip_grpc.node.watch.log import MAX_WATCHER_LAG, KeyLog, Watchers
+from gossip_grpc.node.watch import key_log, log, views
+from gossip_grpc.node.watch.cursor import MAX_WATCHER_LAG
+from gossip_grpc.node.watch.key_log import KeyLog
+from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.watch.views import EventView
 from tests.support.nodes import cluster, config, silence, take, until
 from tests.support.processes import DEADLINE
@@ -384,7 +386,7 @@ async def test_a_subscriber_that_reads_more_slowly_than_events_expire_is_disconn
 
 
 async def test_large_payloads_do_not_make_the_log_grow_beyond_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(log, "MAX_LOG_BYTES", 1 << 20)
+    monkeypatch.setattr(key_log, "MAX_LOG_BYTES", 1 << 20)
     subscribed = Subscribed()
     async with aclosing(subscribed.subscribe(retained=False)) as stream:
         await anext(stream)

@@ -50,9 +50,13 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.server import session_waits
 from gossip_grpc.node.server.transport import listeners
+from gossip_grpc.node.watch import key_log
 from gossip_grpc.node.watch import log as watching
 from gossip_grpc.node.watch import views as key_views
-from gossip_grpc.node.watch.log import MAX_WATCHER_LAG, KeyLog, Watchers, WatchLog
+from gossip_grpc.node.watch.cursor import MAX_WATCHER_LAG
+from gossip_grpc.node.watch.key_log import KeyLog
+from gossip_grpc.node.watch.log import WatchLog
+from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.watch.views import CounterView, KeyValueView, SetView
 from gossip_grpc.node.wire.common import encode_timestamp
 from tests.support.nodes import agree, config, read_into, take, until
@@ -508,12 +512,12 @@ async def test_the_log_is_kept_while_watched_and_for_some_minutes_afterwards(mon
     await take(second, 1)
     await first.aclose()
     assert is_on(watched)
-    shorten(monkeypatch, watching, "LOG_LINGER_SECONDS", 0.0)
+    shorten(monkeypatch, key_log, "LOG_LINGER_SECONDS", 0.0)
     await second.aclose()
     watched.put("k")
     watched.changes.refresh()
     assert len(watched.changes.log) == 1
-    await asyncio.sleep(watching.LOG_LINGER_SECONDS)
+    await asyncio.sleep(key_log.LOG_LINGER_SECONDS)
     await until(lambda: not is_on(watched))
     assert (len(watched.changes.log), watched.changes.log.size) == (0, 0)
     watched.put("k")
@@ -524,12 +528,12 @@ async def test_the_log_is_kept_while_watched_and_for_some_minutes_afterwards(mon
 
 async def test_a_watcher_that_resumes_within_the_linger_period_keeps_the_log(monkeypatch: pytest.MonkeyPatch) -> None:
     watched = Watched()
-    shorten(monkeypatch, watching, "LOG_LINGER_SECONDS", 0.01)
+    shorten(monkeypatch, key_log, "LOG_LINGER_SECONDS", 0.01)
     async with aclosing(watched.kv()) as stream:
         token = (await take(stream, 1))[-1].resume_token
     async with aclosing(watched.kv("", token)) as stream:
         await take(stream, 1)
-        await asyncio.sleep(2 * watching.LOG_LINGER_SECONDS)  # to show that nothing happens then
+        await asyncio.sleep(2 * key_log.LOG_LINGER_SECONDS)  # to show that nothing happens then
         watched.put("k")
         assert told(await take(stream, 1)) == ["put k >v"]
 
@@ -537,11 +541,11 @@ async def test_a_watcher_that_resumes_within_the_linger_period_keeps_the_log(mon
 async def test_a_token_from_before_the_log_was_dropped_causes_a_reset(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    shorten(monkeypatch, watching, "LOG_LINGER_SECONDS", 0.0)
+    shorten(monkeypatch, key_log, "LOG_LINGER_SECONDS", 0.0)
     watched = Watched()
     async with aclosing(watched.kv()) as stream:
         token = (await take(stream, 1))[-1].resume_token
-    await asyncio.sleep(watching.LOG_LINGER_SECONDS)
+    await asyncio.sleep(key_log.LOG_LINGER_SECONDS)
     await until(lambda: not is_on(watched))
     watched.put("unseen")
     async with aclosing(watched.kv("", token)) as stream:
@@ -564,7 +568,7 @@ async def test_only_watched_prefixes_are_logged() -> None:
 
 
 async def test_old_changes_are_dropped_and_a_quiet_prefix_still_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "RETAINED_LOG_BYTES", 2_000)
+    monkeypatch.setattr(key_log, "RETAINED_LOG_BYTES", 2_000)
     watched = Watched()
     quiet, busy = await token_of(watched, "quiet"), await token_of(watched, "busy")
     for key in [*50 * ["busy"], "quiet"]:
@@ -601,7 +605,7 @@ async def test_the_token_of_a_prefix_that_is_no_longer_logged_causes_a_reset(
     async with aclosing(watched.kv("other")) as other:
         await take(other, 1)
         if cause == "age":
-            watched.changes.trim(asyncio.get_running_loop().time() + watching.LOG_LINGER_SECONDS + 1)
+            watched.changes.trim(asyncio.get_running_loop().time() + key_log.LOG_LINGER_SECONDS + 1)
         watched.put("a")
         watched.changes.refresh()
         async with aclosing(watched.kv("a", token)) as stream:
@@ -626,7 +630,7 @@ async def test_the_log_is_bounded_in_entries_and_bytes() -> None:
 
 
 async def test_large_values_do_not_make_the_log_grow_beyond_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(watching, "MAX_LOG_BYTES", 1_000_000)
+    monkeypatch.setattr(key_log, "MAX_LOG_BYTES", 1_000_000)
     watched = Watched()
     stalled = [watched.kv() for _ in range(5)]
     for stream in stalled:
@@ -672,7 +676,7 @@ async def test_a_snapshot_chunk_is_bounded_in_entries_and_bytes() -> None:
 async def test_changes_outside_its_prefix_do_not_make_a_watcher_lag(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watching, "MAX_LOG_ENTRIES", 10)
+    monkeypatch.setattr(key_log, "MAX_LOG_ENTRIES", 10)
     watched = Watched()
     await token_of(watched, "b")
     async with aclosing(watched.kv("a")) as stream:
@@ -721,7 +725,7 @@ async def test_after_an_error_in_the_log_watchers_restart_and_miss_nothing(monke
     await asyncio.sleep(0)
     watched.put("k")
     with monkeypatch.context() as broken:
-        broken.setattr(watching, "getsizeof", lambda _: 1 / 0)
+        broken.setattr(key_log, "getsizeof", lambda _: 1 / 0)
         with pytest.raises(ZeroDivisionError):
             watched.changes.refresh()
     with pytest.raises(LimitError, match="resume with its token"):
@@ -747,7 +751,7 @@ async def test_a_long_snapshot_does_not_count_as_lag(monkeypatch: pytest.MonkeyP
 async def test_a_watcher_that_falls_behind_during_the_snapshot_must_start_again(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(watching, "MAX_LOG_ENTRIES", 10)
+    monkeypatch.setattr(key_log, "MAX_LOG_ENTRIES", 10)
     watched = Watched()
     watched.put("a")
     async with aclosing(watched.kv()) as stream:

@@ -10,7 +10,7 @@ from collections.abc import Callable
 from gossip_grpc.common.platforms.process_data import resident_bytes
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.storage.writer import Storage
-from gossip_grpc.node.watch.log import Watchers
+from gossip_grpc.node.watch.quota import Watchers
 
 _BYTES_PER_ORIGIN = 300
 _BYTES_PER_MEMBER = 1_100

@@ -21,7 +21,7 @@ from gossip_grpc.errors import LimitError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeResponse
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.server.diagnostics.disk import DiskMonitor
-from gossip_grpc.node.watch.log import Watchers
+from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.watch.wakeups import Wakeups
 from gossip_grpc.node.wire.common import encode_duration, encode_sync_state
 

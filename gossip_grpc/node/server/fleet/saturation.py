@@ -7,7 +7,7 @@ from collections import deque
 
 from gossip_grpc.common.platforms.process_data import thread_busy_seconds
 from gossip_grpc.node.server.fairness.clients import ClientTable
-from gossip_grpc.node.watch.log import Watchers
+from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.process.runtime.logs import get_logger
 
 SATURATED_WATCH_SHARE = 0.85
