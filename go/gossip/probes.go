@@ -19,7 +19,8 @@ import (
 	"github.com/gossip-grpc/gossip-grpc/go/gossip/internal/choice"
 )
 
-// Nodes up to 0.5.0 send no heartbeats, and hide the instances of a lost node within seconds.
+// Health checks replace a rejected WatchNode stream. They are frequent, because nodes hide the instances of a lost node
+// within seconds.
 const (
 	registeredCheckInterval = time.Second
 	idleCheckInterval       = 4 * time.Second

@@ -92,7 +92,7 @@ class KubernetesRelease:
         return existing
 
     def _find_other_owner(self, secret: Any) -> str:
-        """Say whose Secret this is, unless it is this release's or unused. Up to 0.9.0, Secrets had no label."""
+        """Say whose Secret this is, unless it is this release's or unused. A Secret may lack the label."""
         if owner := (secret["metadata"].get("labels") or {}).get(_OWNER_LABEL):
             return "" if owner == self._name else f"belongs to {owner}"
         if any(_read_entry(secret, entry) for entry in ("cluster.key", "tls.key", _ACCESS_FILE)):

@@ -16,9 +16,9 @@ UNCONFIRMED = "not registered again since its node restarted"
 
 
 def is_unverified_text(cause: str) -> bool:
-    """Whether a cause stands for INSTANCE_CAUSE_UNVERIFIED. Nodes up to 0.7.0 send and store only the text.
+    """Whether a cause stands for INSTANCE_CAUSE_UNVERIFIED.
 
-    Their clients decide by the two texts as well, so these must never change.
+    A stored instance may have only the text, so the two texts must never change.
     """
     return cause in (UNCHECKED, UNCONFIRMED)
 

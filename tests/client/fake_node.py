@@ -117,7 +117,7 @@ def _handlers(
     for service in SERVICES:
         methods = {}
         for method in service.methods:
-            if method.name == "WatchNode":  # like a node of 0.5.0, so that only the calls of a test are recorded
+            if method.name == "WatchNode":  # left out, so that only the calls of a test are recorded
                 continue
             streams = method.server_streaming
             make: Any = grpc.unary_stream_rpc_method_handler if streams else grpc.unary_unary_rpc_method_handler

@@ -21,12 +21,12 @@ at 60s heal
 
 
 @pytest.fixture
-def old_senders(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Full deltas name no reaped member, as those of 0.7.0."""
+def unnamed_reaped_members(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Full deltas name no reaped member, as when there are more than the limit."""
     monkeypatch.setattr("gossip_grpc.core.replica.deltas.MAX_ABANDONED_ORIGINS", 0)
 
 
-@pytest.mark.usefixtures("old_senders")
+@pytest.mark.usefixtures("unnamed_reaped_members")
 @pytest.mark.parametrize("seed", range(3))
 def test_full_syncs_after_a_long_isolation_keep_the_values_of_running_nodes(seed: int) -> None:
     world = Watched(LONG_ISOLATION, seed)
@@ -38,7 +38,7 @@ def test_full_syncs_after_a_long_isolation_keep_the_values_of_running_nodes(seed
         assert list(host.store.sets.elements("online")) == ["x"]
 
 
-@pytest.mark.usefixtures("old_senders")
+@pytest.mark.usefixtures("unnamed_reaped_members")
 def test_a_value_that_is_deleted_before_it_is_restored_stays_deleted() -> None:
     for seed in range(20):  # the order of the full syncs decides whether n1 drops its values at all
         world = Watched(LONG_ISOLATION, seed)

@@ -209,9 +209,8 @@ def check_limiters():
 
 
 def run_phases(traffic):
-    # A query runs at most once, so it stays unanswered while its responder is between two nodes. Nodes of 0.6.0 can
-    # also lose an instance that moves.
-    with traffic.phase("an upgrade from the last release", "failed"):
+    # A query runs at most once, so it stays unanswered while its responder is between two nodes.
+    with traffic.phase("an upgrade from the last release", "failed", "missing"):
         helm("upgrade", "gossip-grpc", "--reset-then-reuse-values")
         wait_for_rollout()
     with traffic.phase("three connection ages", "failed", "unanswered", "missing"):

@@ -234,7 +234,7 @@ def elements(
 
 @st.composite
 def short_lived(draw: st.DrawFn, origins: st.SearchStrategy[Origin], numbers: st.SearchStrategy[int]) -> Record:
-    """A record with a field that 0.2.0 does not have: a timer, a window, an epoch or a delete."""
+    """A record with a timer, a window, an epoch or a delete."""
     origin, sequence, key = draw(origins), min(draw(numbers), 2**64 - 2), draw(few_keys)
     timed = Lease("", draw(st.integers(2, 2**45)), draw(st.booleans()), draw(st.integers(1, MAX_TTL)))
     ending = draw(st.sampled_from([timed, Lease("", 0, True), RELEASED]))

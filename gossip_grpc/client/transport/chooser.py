@@ -257,7 +257,7 @@ class NodeChooser:
     def _move_as_planned(self, old: Connection, new: Connection, cause: Cause) -> bool:
         """Move between healthy nodes, unless the new one rejects a stream."""
         node_id = new.node.report.node_id
-        # A node up to 0.5.0 reports no ID, and would not forward a responder's answers to the old node.
+        # A polled node reports no ID, so it is not known to forward a responder's answers to the old node.
         move = self._moves.plan_move(
             old, new, node_id, _EXPLANATIONS[cause], keeps_pinned=bool(node_id), tries_watches=cause is Cause.REBALANCE
         )

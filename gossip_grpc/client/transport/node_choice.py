@@ -302,6 +302,6 @@ def _is_better(candidate: NodeState, situation: Situation, search: Search, now: 
         return False
     if search.cause is Cause.EXPIRING:
         return not situation.has_state or search.failures > 0
-    if search.cause is Cause.REBALANCE:  # a node up to 0.5.0 reports neither its ID nor its clients
+    if search.cause is Cause.REBALANCE:  # a polled node reports neither its ID nor its clients
         return bool(there.node_id) and there.clients < REBALANCE_RATIO * here.clients
     return search.cause is not Cause.RETURN or now >= candidate.in_sync_at + CHECK_INTERVAL

@@ -61,7 +61,7 @@ class Connection:
         stubs: for the application's calls, which are pipelined and traced.
         plain_channel: for the monitor's calls. It only adds the token and the cluster name.
         calls: the unary calls in flight.
-        is_polled: whether the node has rejected WatchNode, as releases up to 0.5.0 do.
+        is_polled: whether the node has rejected WatchNode, so that health checks replace it.
         is_aborted: whether the monitor has ended the channel's calls, so that they are retried at another node.
     """
 

@@ -1,7 +1,7 @@
 """Keeps the `NodeState` of connections current, for the monitor's thread.
 
-The node pushes its state on a WatchNode stream. Health checks supply the same state where that stream is impossible: at
-a node up to 0.5.0, with a rejected token, and in a process that must not have a thread waiting inside gRPC.
+The node pushes its state on a WatchNode stream. Health checks supply the same state where that stream is impossible:
+with a rejected token, and in a process that must not have a thread waiting inside gRPC.
 """
 
 from __future__ import annotations
@@ -179,7 +179,7 @@ def read_health(
 ) -> Failure | None:
     """Return the failure that the response to a health check stands for; None if the node serves.
 
-    A node whose disk fails serves reads, although 0.7.0 reports NOT_SERVING then.
+    A node whose disk fails serves reads, although it reports NOT_SERVING.
     """
     if _DISK_PROBLEM in trailers:
         return unreachable_failure(address, f"the node {trailers[_DISK_PROBLEM]}") if needs_disk else None

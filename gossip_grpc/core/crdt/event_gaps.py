@@ -60,7 +60,7 @@ class EventGaps:
     def restore_horizon(self, encoded: str) -> None:
         """Lower the horizon of a store that was just loaded, which otherwise takes every write for a lost event.
 
-        Does nothing if the text is damaged, or if the coverage has changed since, as under an older release.
+        Does nothing if the text is damaged, or if the coverage has changed since it was saved.
         """
         coverage_hash, *lines = encoded.split("\n")
         try:

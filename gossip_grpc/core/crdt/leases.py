@@ -10,8 +10,8 @@ A lease (records.py) implies its own deletion. Each node turns it into a tombsto
 | HIDDEN  | it is node-bound, and its origin is a member that is DEAD or has left       | no      | no        |
 | SHOWN   | otherwise                                                                   | yes     | no        |
 
-So a wrong wall clock can hide a value but never remove it. A lease that passed through version 0.2.0 or older has no
-timer, and is ENDED when it expires by the wall clock.
+So a wrong wall clock can hide a value but never remove it. A stored lease may have no timer. Such a lease is ENDED
+when it expires by the wall clock.
 
 Service instances are an exception. They stay visible for a while after their node goes down or starts a new generation
 (failover_grace.py).

@@ -51,11 +51,11 @@ MAX_CLOCK_SKEW = 10.0
 MAX_WIRE_PAYLOAD_BYTES = 1 << 20
 """The largest event payload accepted from a peer. It is the upper bound of `max_event_bytes`.
 
-Every release accepts this much. Raising it needs a new protocol version, since older nodes would reject whole deltas.
+Raising it needs a new protocol version, because a peer with a lower limit would reject whole deltas.
 """
 
 MIN_EVENT_PAYLOAD_LIMIT = 64 << 10
-"""The lower bound of `max_event_bytes`. Releases before 0.3.0 allowed this much, whatever `max_value_bytes` was."""
+"""The lower bound of `max_event_bytes`. A small `max_value_bytes` does not restrict events further."""
 
 INT64_MIN, INT64_MAX = -(2**63), 2**63 - 1
 UINT64_MAX = 2**64 - 1

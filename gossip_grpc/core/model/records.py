@@ -228,7 +228,7 @@ class Lease(NamedTuple):
 
 
 RELEASED = Lease("", 1)
-"""Replaces a lease whose timer has ended. To version 0.2.0 it is an ordinary lease that expired in 1970."""
+"""Replaces a lease whose timer has ended. It expired in 1970, so every wall clock agrees."""
 
 
 class Event(NamedTuple):

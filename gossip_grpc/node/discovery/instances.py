@@ -216,7 +216,7 @@ def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[Nod
 
 
 def _holders_of(stored: discovery_pb2.Instance) -> frozenset[int]:
-    """Nodes up to 0.6.0 list no holders, but a TTL shows one."""
+    """A stored record may list no holders, but a TTL shows one."""
     return frozenset(stored.stored_holders or ([TTL_HOLDER] if stored.HasField("ttl") else []))
 
 

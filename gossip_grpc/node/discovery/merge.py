@@ -6,7 +6,7 @@ its *holders*, the registrations for which it stands. A record is a *leftover* i
 | the record | is a leftover |
 | --- | --- |
 | has holders | once all of them are in newer records |
-| has none, because a node of 0.6.0 or earlier wrote it | once there is a newer record |
+| has none, as in old stored data | once there is a newer record |
 | is *unattended*: its node is down, or has restarted and awaits the holders | once an attended record takes over |
 
 Of the other records, one that is not draining wins, as among the holders at one node.

@@ -294,7 +294,7 @@ class Registrations:
         records = self._find_stored_records(key)
         ended = [one for one in records if node_id in (None, one.record.origin.node_id)]
         holders = {holder for one in ended for holder in one.holders}
-        # A record without holders is from a node up to 0.6.0, which would neither tell them nor write it again.
+        # A record without holders is old stored data. It has nobody to tell, and nobody writes it again.
         written = [self._write_mark(one.record.slot) for one in ended if one.record.slot != key and one.holders]
         if node_id in (None, self._store.origin.node_id) and (held := self.instances.get(key)) is not None:
             holders.update(*(claim.holder_ids for claim in held.claims.values()))

@@ -1,7 +1,7 @@
 """Runs the node of a host.
 
-The node's identity and data are in a slot (worker_slots.py), so a new holder continues as the same member. Release
-0.4.0 had a slot for each worker. The node takes over the hits of those that are no longer in use, and deletes them.
+The node's identity and data are in a slot (worker_slots.py), so a new holder continues as the same member. Stored
+data may have a slot for each worker. The node takes over the hits of the unused slots, and deletes them.
 """
 
 from __future__ import annotations

@@ -351,7 +351,7 @@ def _encode_snapshot_element(key: str, place: SortKey) -> set_pb2.SetServiceWatc
 
 
 def _set_change_reason(update: SetUpdate) -> set_pb2.SetChangeReason.ValueType:
-    """The event's kind stays ADDED or REMOVED whatever the reason, so that older watchers follow the set too."""
+    """The event's kind stays ADDED or REMOVED whatever the reason, so that the kinds alone describe the set."""
     if update.cause is UpdateCause.WRITTEN:
         return set_pb2.SET_CHANGE_REASON_UNSPECIFIED
     return set_pb2.SetChangeReason.Value(f"SET_CHANGE_REASON_{update.cause}")

@@ -154,7 +154,7 @@ def _is_no_path(text: str) -> bool:
 
 
 def _is_misnamed(path: str) -> bool:
-    """Whether a path exists with its quotes or its unexpanded variable, as version 0.1.0 created data directories."""
+    """Whether a path exists with its quotes or its unexpanded variable, and so may hold stored data."""
     return (parsing.unquote(path) != path or _is_no_path(path)) and os.path.lexists(path)
 
 
@@ -290,7 +290,7 @@ class PrefixList:
     def check(self, value: object) -> object:
         """Accept a text with several prefixes, or a list. Reject patterns, which would match nothing.
 
-        An item of a list may have spaces and semicolons. It is still split at commas, as in 0.8.0.
+        An item of a list may have spaces and semicolons. It is still split at commas.
         """
         if not isinstance(value, str | list | tuple):
             raise ValueError(f"its type is {type(value).__name__}")
@@ -311,7 +311,7 @@ class PrefixList:
 
 
 def _split_prefixes(text: str) -> list[str]:
-    """Split a list, except at a space after a word: "my flags/" is one prefix as in 0.8.0, and gets a warning."""
+    """Split a list, except at a space after a word: "my flags/" is one prefix, and gets a warning."""
     parts: list[str] = []
     for item in re.split(r"[,\n]", parsing.unquote(text)):
         is_quoted = parsing.unquote(item) != item.strip()

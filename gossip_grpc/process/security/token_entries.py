@@ -38,7 +38,7 @@ class TokenEntry(NamedTuple):
 
 
 def add_creation_time(entry: str) -> str:
-    """Date a new entry. The date is a comment, because older nodes reject a file with an unknown field."""
+    """Date a new entry. The date is a comment, because it is for people, and nodes do not use it."""
     return re.sub(r"(?m)^token_sha256 = .*", rf"\g<0>  # created {datetime.now(UTC):%Y-%m-%dT%H:%M:%SZ}", entry)
 
 

@@ -13,7 +13,7 @@ from gossip_grpc.lab.sim.sites.generate import generate_sites
 from gossip_grpc.process.config.node_settings import PROFILES
 
 UNAWARE = "interval=2s pause=8s"
-"""The profile `lan` with the timing of `wan`: a node that knows nothing of sites, as in 0.6.0."""
+"""The profile `lan` with the timing of `wan`: a node that knows nothing of sites."""
 
 PAIR = "site a n1\nsite b n2\n"
 THREE = "site a n1 n2\nsite b n3 n4{0}\nsite c n5 n6{0}\n"

@@ -68,7 +68,7 @@ class HostDirectory:
 
     def _take_unused_directory(self, target: Path) -> None:
         for other in target.parent.iterdir():
-            # The locks of the workers, of the holder and of the node. Workers of 0.5.0 do not take the first.
+            # The locks of the workers, of the holder and of the node. Each may outlive the others.
             locks = [DirectoryLock(path) for path in (other / self._marker_name, other / "table", other)]
             with suppress(OSError), ExitStack() as stack:
                 for lock in locks:

@@ -150,7 +150,7 @@ class NodeHolder:
                 return
 
     def _hold_node(self, stopping: threading.Event) -> None:
-        # This also creates the table before the node's database, which would look like an earlier release's.
+        # This also creates the table before the node's database, which alone would look like a stored worker slot.
         if self.table.database.run(SUPERVISION_INTERVAL, table.has_unsent_changes) or not stopping.is_set():
             run_node_process(self.config, self._directory.prepare(), stopping, partial(self._drop_expired, stopping))
 

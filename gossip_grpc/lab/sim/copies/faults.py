@@ -1,4 +1,4 @@
-"""Planted faults in the rules for copies. All but the last two were in release 0.8.0."""
+"""Planted faults in the rules for copies."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """The two built-in queries about copies, each with its asking and its responding side.
 
-Their payloads are `Session` messages. A node of release 0.7.0 relays these queries, but has no responder for them.
+Their payloads are `Session` messages.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ REPORT_PROGRESS = "gossip-grpc/copies/other-site"
 """Asks up to which sequences some origins' writes are known to exist outside the asking node's site."""
 
 HANDOVER_CLOCK = 1
-"""The `clock` in the payload of a handover's query. Other queries have none, and release 0.8.0 ignores it."""
+"""The `clock` in the payload of a handover's query. Other queries have none."""
 
 MAX_QUERY_DOTS = 300
 """The most write IDs in one query. Even with the longest node IDs, they fit into its payload."""

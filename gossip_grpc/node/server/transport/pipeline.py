@@ -225,7 +225,7 @@ class _ServerPipeline(Batch[_PipelinedCall]):
         ):
             self._capacity_freed.clear()
             await self._capacity_freed.wait()
-        await self.turn.reserve_bytes(0)  # clients up to 0.6.0 do not back off
+        await self.turn.reserve_bytes(0)  # a stock client does not back off
 
     async def next_response(self) -> pipeline_pb2.PipelineServiceCallResponse | None:
         """Wait for responses, and return them in one message. Returns None once the stream is complete."""
