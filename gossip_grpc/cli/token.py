@@ -61,10 +61,14 @@ def token() -> None:
     """
 
 
-def _warn_about_patterns(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
+def _check_grants(_: click.Context, option: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
     from gossip_grpc.process.security.access import describe_pattern  # noqa: PLC0415 - imports gRPC
 
-    for warning in filter(None, map(describe_pattern, given)):
+    try:
+        warnings = [describe_pattern(str(option.name), text) for text in given]
+    except ValueError as error:
+        raise click.BadParameter(str(error)) from None
+    for warning in filter(None, warnings):
         warn(warning)
     return given
 
@@ -77,32 +81,32 @@ def _warn_about_patterns(_: click.Context, __: click.Parameter, given: tuple[str
 @click.option(
     "--prefix",
     multiple=True,
-    callback=_warn_about_patterns,
+    callback=_check_grants,
     metavar="PREFIX",
     help="Allow only names with this prefix, of every type: keys, topics, services and so on; repeatable.",
 )
 @click.option(
-    "--kv", multiple=True, callback=_warn_about_patterns, metavar="PREFIX", help="Like --prefix, for keys only."
+    "--kv",
+    multiple=True,
+    callback=_check_grants,
+    metavar="PREFIX",
+    help="Like --prefix, for keys only; '*' is all keys.",
 )
-@click.option(
-    "--counter", multiple=True, callback=_warn_about_patterns, metavar="PREFIX", help="Likewise for counters."
-)
-@click.option("--set", multiple=True, callback=_warn_about_patterns, metavar="PREFIX", help="Likewise for sets.")
-@click.option("--event", multiple=True, callback=_warn_about_patterns, metavar="PREFIX", help="Likewise for topics.")
+@click.option("--counter", multiple=True, callback=_check_grants, metavar="PREFIX", help="Likewise for counters.")
+@click.option("--set", multiple=True, callback=_check_grants, metavar="PREFIX", help="Likewise for sets.")
+@click.option("--event", multiple=True, callback=_check_grants, metavar="PREFIX", help="Likewise for topics.")
 @click.option(
     "--service",
     multiple=True,
-    callback=_warn_about_patterns,
-    metavar="PREFIX",
-    help="Likewise for service names: web also allows webhooks.",
+    callback=_check_grants,
+    metavar="NAME",
+    help="Allow this service, or with 'NAME*' all that begin with NAME; repeatable.",
 )
-@click.option(
-    "--query", multiple=True, callback=_warn_about_patterns, metavar="PREFIX", help="Likewise for asking queries."
-)
+@click.option("--query", multiple=True, callback=_check_grants, metavar="PREFIX", help="Likewise for asking queries.")
 @click.option(
     "--respond",
     multiple=True,
-    callback=_warn_about_patterns,
+    callback=_check_grants,
     metavar="PREFIX",
     help="Likewise for responding to queries.",
 )

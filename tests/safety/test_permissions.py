@@ -47,10 +47,11 @@ def list_tokens(role, data):
     if data is None:
         least = [(role, {} if role is Role.ADMIN else {Data.KV: ["unused"]})]
         return least, {"without-admin": [(Role.WRITE, {})]} if role is Role.ADMIN else {}
-    others = [(Role.WRITE, {other: [""] for other in Data if other is not data})]
+    others = [(Role.WRITE, {other: ["*"] for other in Data if other is not data})]
     others += [(Role.READ, {})] * (role is Role.WRITE)
-    own = (Role.WRITE, {data: [OWN]})
-    return [own, (role, {data: [SHARED]})], {"without-type": others, "without-name": [*others, own]}
+    suffix = "*" if data is Data.SERVICE else ""
+    own = (Role.WRITE, {data: [OWN + suffix]})
+    return [own, (role, {data: [SHARED + suffix]})], {"without-type": others, "without-name": [*others, own]}
 
 
 def name_token(need, kind):

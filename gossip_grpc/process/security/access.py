@@ -30,6 +30,12 @@ MAX_WARNINGS = 20
 ANYONE = "anyone"
 """The entry for clients that present neither a token nor a known certificate."""
 
+WILDCARD = "*"
+"""Allows all names of a data type. At the end of a service name, it makes that name a prefix."""
+
+END_OF_NAME = "\0"
+"""Ends a service name wherever it is compared with prefixes, so that an exact name is a prefix of only itself."""
+
 
 class Role(StrEnum):
     """A client's role. Each role includes the permissions of the previous ones."""
@@ -80,6 +86,11 @@ def matches_prefix(prefixes: Sequence[str], key: str) -> bool:
     """Whether a key starts with one of the sorted prefixes. Only the last prefix that sorts before it can match."""
     at = bisect_right(prefixes, key)
     return at > 0 and key.startswith(prefixes[at - 1])
+
+
+def matches_service(prefixes: Sequence[str], name: str) -> bool:
+    """Whether a service is one of those that the sorted prefixes permit."""
+    return matches_prefix(prefixes, name + END_OF_NAME)
 
 
 def prefixes_under(prefixes: Sequence[str], start: str) -> Sequence[str]:
@@ -238,8 +249,21 @@ def parse_access_file(path: str, text: str) -> AccessList:
     return AccessList(of("token_sha256"), of("certificate"), of(ANYONE).get(""), [*warnings, *_list_void_limits(found)])
 
 
-def describe_pattern(prefix: str) -> str:
-    """Return a warning if a prefix looks like a pattern, a list or a variable; otherwise an empty string."""
+def parse_grant(kind: str, text: str) -> str:
+    """Return the prefix that an item of an entry's list permits. Raises ValueError for an empty item."""
+    if not text:
+        raise ValueError(f"an empty name or prefix grants nothing; give one, or {WILDCARD!r} for all names")
+    if kind == Data.SERVICE:
+        return text.removesuffix(WILDCARD) if text.endswith(WILDCARD) else text + END_OF_NAME
+    return "" if text == WILDCARD else text
+
+
+def describe_pattern(kind: str, text: str) -> str:
+    """Return a warning if an item looks like a pattern, a list or a variable; otherwise an empty string."""
+    prefix = parse_grant(kind, text)
+    if kind == Data.SERVICE:
+        is_valid = re.fullmatch("[a-z0-9-]*", prefix.removesuffix(END_OF_NAME))
+        return "" if is_valid else f"{text!r} allows no service, because service names have only a-z, 0-9 and -"
     if found := re.search(r"\*|^\^|(?<![^./])[>#+]$", prefix):  # also the wildcards of NATS and MQTT
         return f"a prefix is not a pattern, so the {found[0]} in {prefix!r} matches only itself"
     if re.search(r"\$\{|\{\{", prefix):
@@ -253,16 +277,15 @@ def _list_ineffective_parts(given: Mapping[str, Any], rights: Rights) -> Iterato
     """Yield a warning for each part of a valid entry that allows more or less than it suggests."""
     if "*" in given.get("certificate", ""):
         yield f"a certificate name is not a pattern, so the * in {given['certificate']!r} matches only itself"
-    shared = _string_list(given, "prefixes")
+    shared = _read_grants(given, "prefixes")
     for kind in ("prefixes", *Data):
-        own = _string_list(given, kind)
-        yield from filter(None, map(describe_pattern, own))
+        own = _read_grants(given, kind)
+        yield from filter(None, (describe_pattern(kind, text) for text in given.get(kind, ())))
         if kind in (Data.QUERY, Data.RESPOND) and own and not rights.writes:
             yield f"{kind} has no effect, because queries need the role write"
         elif kind != "prefixes" and kind in given and shared and all(prefix.startswith(shared) for prefix in own):
-            yield f"{kind} has no effect, because it only adds to prefixes, which already allows {shared[0]!r}"
-        elif kind == Data.SERVICE and (unusable := [prefix for prefix in own if "/" in prefix]):
-            yield f"the prefix {unusable[0]!r} allows no service, because service names contain no slash"
+            wide = given["prefixes"][0]
+            yield f"{kind} has no effect, because it only adds to prefixes, which already allows {wide!r}"
 
 
 def _list_void_limits(clients: Mapping[tuple[str, str], Sequence[Rights]]) -> Iterator[str]:
@@ -315,7 +338,7 @@ def _parse_client(given: Mapping[str, Any]) -> tuple[tuple[str, str], Rights]:
             raise ValueError(f"an admin cannot be restricted; remove {limits[0]}, or use another role")
         return (kind, identity), admin_rights(name)
     prefixes = (
-        {data: (*_string_list(given, "prefixes"), *_string_list(given, data)) for data in Data} if limits else _ALL
+        {data: (*_read_grants(given, "prefixes"), *_read_grants(given, data)) for data in Data} if limits else _ALL
     )
     return (kind, identity), Rights(name, prefixes, prefixes if role == Role.WRITE else {})
 
@@ -325,11 +348,14 @@ def _normalize_name(name: str) -> str:
     return name if ":" in name else name.lower()
 
 
-def _string_list(given: Mapping[str, Any], name: str) -> tuple[str, ...]:
+def _read_grants(given: Mapping[str, Any], name: str) -> tuple[str, ...]:
     texts = given.get(name, [])
     if not isinstance(texts, list) or not all(isinstance(text, str) for text in texts):
         raise ValueError(f'{name} is {texts!r}, expected a list of strings such as ["services/"]')
-    return tuple(texts)
+    try:
+        return tuple(parse_grant(name, text) for text in texts)
+    except ValueError as error:
+        raise ValueError(f"{name}: {error}") from None
 
 
 def _merge_rights(entries: Sequence[Rights]) -> Rights:

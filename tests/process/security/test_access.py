@@ -33,7 +33,7 @@ from gossip_grpc import (
 from gossip_grpc.cli.root import root
 from gossip_grpc.client.results import KeyValueEventKind
 from gossip_grpc.errors import LocalError, Reason
-from gossip_grpc.gen.gossip.v1 import common_pb2, event_pb2, kv_pb2, peer_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc, event_pb2, kv_pb2, peer_pb2
 from gossip_grpc.node.server.access import certificates as node_certificates
 from gossip_grpc.node.server.access.rights import (
     AUDIT_LOG_PERIOD,
@@ -238,6 +238,47 @@ async def test_a_token_reads_and_writes_below_its_prefix_only(file: Path) -> Non
             outcomes = await asyncio.gather(*together, return_exceptions=True)
             assert [isinstance(one, PermissionDeniedError) for one in outcomes] == [False, True] * 50
         assert (await node.kv.get("secret")).value == "s"
+
+
+async def test_a_service_name_is_exact_unless_it_ends_with_a_star(file: Path) -> None:
+    access(file, of_role(Role.WRITE, service=["shop", "db*"]))
+    async with serving(access_file=str(file)) as node:
+        await node.renew("shop-payments", 80, address="10.0.0.1", ttl=60)
+        async with AsyncClient(node.client_address, token=TOKENS[Role.WRITE]) as client:
+            for name in "shop", "db", "db-replica":
+                await client.renew(name, 80, address="10.0.0.2", ttl=60)
+                assert len(await client.resolve(name)) == 1
+            for denied in (
+                lambda: client.renew("shop-payments", 80, address="10.0.0.2", ttl=60),
+                lambda: client.renew("sho", 80, address="10.0.0.2", ttl=60),
+                lambda: client.deregister("shop-payments", 80, address="10.0.0.1"),
+                lambda: client.resolve("shop-payments"),
+            ):
+                with pytest.raises(PermissionDeniedError, match=r"may only \w+ 'db\*', 'shop';"):
+                    await denied()
+        async with grpc.aio.insecure_channel(node.client_address) as channel:
+            stub = discovery_pb2_grpc.DiscoveryServiceStub(channel)
+            metadata = [("authorization", f"Bearer {TOKENS[Role.WRITE]}")]
+            listed = await stub.List(discovery_pb2.DiscoveryServiceListRequest(), metadata=metadata)
+            watched = await stub.Watch(discovery_pb2.DiscoveryServiceWatchRequest(), metadata=metadata).read()
+            for response in listed, watched:
+                assert {instance.service for instance in response.instances} == {"shop", "db", "db-replica"}
+
+
+@pytest.mark.parametrize("kind", ["prefixes", *Data])
+def test_an_empty_prefix_is_an_error_and_a_star_allows_all_names(kind: str, tmp_path: Path) -> None:
+    file, option = tmp_path / "access.toml", "--prefix" if kind == "prefixes" else f"--{kind}"
+    command = ["token", "new", "--role=write", f"--access-file={file}", option]
+    done = CliRunner().invoke(root, [*command, ""])
+    assert (done.exit_code, done.stdout, file.exists()) == (2, "", False)
+    assert "'*' for all names" in done.stderr
+    with pytest.raises(ConfigError, match=f"{kind}: an empty name or prefix grants nothing"):
+        parse_access_file("access.toml", format_entry("web", "token", Role.WRITE, {kind: ["a", ""]}))
+
+    done = CliRunner().invoke(root, [*command, "*"])
+    assert "Warning" not in done.stderr
+    rights = parse_access_file("access.toml", file.read_text()).find_rights(done.stdout.strip(), ())
+    assert rights.writes == {data: ("",) if kind in ("prefixes", data) else () for data in Data}
 
 
 # Who is known, and how

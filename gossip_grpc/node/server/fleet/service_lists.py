@@ -30,6 +30,7 @@ from gossip_grpc.node.discovery.zone_distances import ZoneDistances
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.watch.wakeups import Wakeups, fan_out_pause
+from gossip_grpc.process.security.access import matches_service
 
 MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
 """Seconds between two updates of a list."""
@@ -148,7 +149,7 @@ class _SharedList:
 
     def _is_selected(self, instance: Instance) -> bool:
         selection = self._selection
-        return instance.service.startswith(selection.readable) and instances.is_selected(
+        return matches_service(selection.readable, instance.service) and instances.is_selected(
             instance, selection.tags, include_unhealthy=selection.include_unhealthy
         )
 

@@ -29,7 +29,7 @@ from gossip_grpc.node.server.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.wire import common
 from gossip_grpc.node.wire.common import encode_duration
-from gossip_grpc.process.security.access import Data
+from gossip_grpc.process.security.access import matches_service
 
 DEFAULT_TTL = 30.0
 """The TTL of a registration in seconds, if the client gives none."""
@@ -166,7 +166,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             instances.check_service(request.service)
         instances.check_tags(request.tags)
         instances.check_zone(request.zone)
-        readable = self._node.guard.find_readable(context, Data.SERVICE, request.service)
+        readable = self._node.guard.find_services(context, request.service)
         await self._wait_until_readable(request, context)
         async with aclosing(self._watches.watch_service(request, client_of(context), readable)) as responses:
             async for response in responses:
@@ -180,7 +180,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             instances.check_service(request.service)
         await self._wait_until_readable(request, context)
         store = self._node.engine.store
-        readable = self._node.guard.find_readable(context, Data.SERVICE, request.service)
+        readable = self._node.guard.find_services(context, request.service)
 
         def items(_: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
             if request.include_unreachable:
@@ -188,7 +188,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
                 listed = iter_with_unreachable(store, membership, request.service, last, self._node.driver.now())
             else:
                 listed = instances.iter_instances(store, request.service, last)
-            return (item for item in listed if item[1].service.startswith(readable))
+            return (item for item in listed if matches_service(readable, item[1].service))
 
         records = ListedData((Kind.REGISTER,), instances.prefix_of(request.service))
         found, token = await self._node.list_page(f"service {request.service}", request, items, records)
