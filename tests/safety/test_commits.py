@@ -65,7 +65,7 @@ async def check_write(node, client, case, number):
     first, second = requests = case.build_request(number), case.build_request(number + 1)
     for request in requests:
         await create_data(node, request)
-    await node.driver.wait_all_durable()
+    await node.driver.disk.wait_all_durable()
     with hold_commits(node.storage) as (begun, finish_commit):
         tasks = [await send(first)]
         await expect_silence(1, tasks, "before its commit")
@@ -101,7 +101,7 @@ async def test_no_write_is_acknowledged_if_its_commit_fails(transport, tmp_path)
         await node.wait_ready()
         for request in requests.values():
             await create_data(node, request)
-        await node.driver.wait_all_durable()
+        await node.driver.disk.wait_all_durable()
         with failing_disks():
             with hold_commits(node.storage):
                 carried = [case for case in cases if transport.can_carry(case.method)]

@@ -6,7 +6,7 @@ import asyncio
 import runpy
 
 from gossip_grpc.core.messages import Records
-from gossip_grpc.node.peers.driver import Driver
+from gossip_grpc.node.peers.calls import PeerCalls
 from gossip_grpc.node.peers.links import WriteFrames
 from gossip_grpc.node.peers.protocol import Exchange, ProbeExchange
 from gossip_grpc.node.peers.streams import LinkStreams
@@ -16,7 +16,7 @@ DELAY = 1.0
 
 def slow_down() -> None:
     """Delay records on links and in anti-entropy for all nodes in this process. Joining is not delayed."""
-    send, call = LinkStreams.write, Driver._run_exchange  # noqa: SLF001  no setting delays calls
+    send, call = LinkStreams.write, PeerCalls._run_exchange  # noqa: SLF001  no setting delays calls
 
     def send_late(self: LinkStreams, write: WriteFrames) -> None:
         if isinstance(write.message, Records):
@@ -24,12 +24,12 @@ def slow_down() -> None:
         else:
             send(self, write)
 
-    async def call_late(self: Driver, exchange: Exchange) -> None:
-        if self.engine.ready and not isinstance(exchange, ProbeExchange):
+    async def call_late(self: PeerCalls, exchange: Exchange) -> None:
+        if self._engine.ready and not isinstance(exchange, ProbeExchange):
             await asyncio.sleep(DELAY)
         await call(self, exchange)
 
-    LinkStreams.write, Driver._run_exchange = send_late, call_late  # type: ignore[method-assign]  # noqa: SLF001
+    LinkStreams.write, PeerCalls._run_exchange = send_late, call_late  # type: ignore[method-assign]  # noqa: SLF001
 
 
 if __name__ == "__main__":

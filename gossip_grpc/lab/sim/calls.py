@@ -17,6 +17,7 @@ from typing import Any
 
 from google.protobuf.message import DecodeError, Message
 
+from gossip_grpc.core.disclosure import may_reveal_request
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import PushRequest, Rejecter
 from gossip_grpc.core.model.timeouts import LAN_TIMEOUTS
@@ -103,7 +104,7 @@ class SimulatedCalls(SimulatedTransport):
         kind = kind_of(exchange.call)
         limit = self.events.now + FETCH_TIMEOUT if kind == KIND_FETCH else NO_DEADLINE
         flight, request = Flight(host, engine, exchange, kind, limit, asked), exchange.call.request
-        if host.commits is not None and isinstance(request, PushRequest) and not request.is_urgent:
+        if host.commits is not None and not may_reveal_request(request):
             host.commits.when_revealable(partial(self._send_if_committed, flight))
         else:
             self._send_request(flight)

@@ -13,9 +13,10 @@ from collections.abc import Callable
 from math import inf
 from typing import Any, Protocol
 
+from gossip_grpc.core import disclosure
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.messages import Checkpoint, Heartbeat, Records, RelayedProbe
-from gossip_grpc.core.model.changes import Area, DiskChanges
+from gossip_grpc.core.messages import Records
+from gossip_grpc.core.model.changes import DiskChanges
 from gossip_grpc.core.model.records import Origin, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
@@ -192,33 +193,31 @@ class SimulatedCommits:
     # Links
 
     def send_on_link(self, effect: WriteFrames, write: Callable[[WriteFrames], None]) -> None:
-        """Send a message once it reveals no uncommitted local write; mirrors `Driver._send_on_link`."""
-        message, peer = effect.message, effect.link.origin
-        is_about_link = isinstance(message, Heartbeat | Checkpoint | RelayedProbe | None)
-        if is_about_link or (isinstance(message, Records) and all(map(self.may_reveal, message.records))):
+        """Send a message once it reveals no uncommitted local write."""
+        message, peer, own = effect.message, effect.link.origin, self._host.store.origin
+        if disclosure.may_reveal_message(message, own, self.has_saved):
             write(effect)
             return
 
         def send(is_committed: bool) -> None:
             if is_committed:
                 write(effect)
-            elif isinstance(message, Records) and peer and (saved := list(filter(self.may_reveal, message.records))):
+            elif peer and (saved := disclosure.find_saved_part(message, own, self.has_saved)):
                 self._run_after(0.0, self._host.protocol.links.send, peer.node_id, Records(saved))
 
         self.when_revealable(send)
 
-    def may_reveal(self, record: Record) -> bool:
-        """Whether a record is from another node, or is committed."""
+    def has_saved(self, own: Record) -> bool:
+        """Whether one of the node's own writes is committed."""
         origin, sequence = self._saved_end
-        return record.origin != self._host.store.origin or (record.origin == origin and record.sequence <= sequence)
+        return own.origin == origin and own.sequence <= sequence
 
     # Urgent records
 
     def _track_urgent(self, changes: DiskChanges) -> None:
-        for record, area, *_ in changes.stored:
-            if urgent.is_urgent(record) and area is Area.SLOT and record.origin == changes.origin:
-                self._urgent[record.kind, record.slot] = record, self._ticket
-                self._run_after(0.0 if self.is_failing else urgent.DISK_WAIT_TIMEOUT, self._push_urgent, self._ticket)
+        for record in disclosure.find_urgent_records(changes):
+            self._urgent[record.kind, record.slot] = record, self._ticket
+            self._run_after(0.0 if self.is_failing else urgent.DISK_WAIT_TIMEOUT, self._push_urgent, self._ticket)
 
     def _push_urgent(self, ticket: int) -> None:
         """Push the urgent records of a ticket until they are committed or replaced."""

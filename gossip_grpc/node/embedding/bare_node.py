@@ -373,7 +373,7 @@ class BareNode:
         self._servers.end_serving()
         self.registry.close()
         while (pause := driver.step(lambda now: self.engine.leave(now, is_final=self.storage is None))) is not None:
-            await driver.wait_for_call(pause)
+            await driver.calls.wait_for_call(pause)
         return len(self.engine.leave_acks)
 
     def request_stop(self, why: str) -> None:

@@ -300,7 +300,7 @@ class TableReplicator(asyncio.DatagramProtocol):
             await self._query(table.remove_clears, clears)
 
     def _write(self, work: Callable[[float], object]) -> None:
-        self._is_writing = self._node.driver.is_commit_urgent = True
+        self._is_writing = self._node.driver.disk.is_commit_urgent = True
         try:
             self._node.running.apply_write(work)
         finally:

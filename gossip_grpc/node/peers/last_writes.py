@@ -22,7 +22,7 @@ async def save_last_writes(driver: Driver, seconds: float, *, has_disk: bool) ->
     driver.step(engine.hits.close)
     with suppress(TimeoutError, ProtocolError):
         async with asyncio.timeout(seconds):
-            await driver.wait_own_writes_durable()
+            await driver.disk.wait_own_writes_durable()
             is_on_disk = has_disk
             while names := engine.view.membership.directory.reachable_peers():
                 peers = [
@@ -51,7 +51,7 @@ async def _update_any_peer(driver: Driver, peers: list[Peer]) -> bool:
 
 async def _update_peer(driver: Driver, peer: Peer) -> bool:
     store, sent = driver.engine.store, driver.engine.digest()[0].coverage
-    reply = await driver.run_push(peer, PushRequest(digest_hash=driver.engine.digest_hash()))
+    reply = await driver.calls.run_push(peer, PushRequest(digest_hash=driver.engine.digest_hash()))
     if reply is None or reply.forgotten or reply.joins:
         return False
     if (theirs := reply.digest) is None:
@@ -61,4 +61,4 @@ async def _update_peer(driver: Driver, peer: Peer) -> bool:
     driver.engine.confirmations.record_coverage(peer.node_id or "", theirs.coverage)
     if theirs.coverage.includes(store.coverage, [store.origin]):
         return True
-    return await driver.run_push(peer, PushRequest(delta=store.delta(theirs))) is not None
+    return await driver.calls.run_push(peer, PushRequest(delta=store.delta(theirs))) is not None

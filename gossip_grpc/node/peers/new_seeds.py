@@ -54,7 +54,7 @@ async def join_seeds(
     with suppress(TimeoutError):  # a large sync continues in the background
         async with asyncio.timeout(min(SYNC_WAIT, deadline - driver.now())):
             while not all(_is_alive(driver, name) for name in joined):
-                await driver.wait_for_call(SYNC_POLL_INTERVAL)
+                await driver.calls.wait_for_call(SYNC_POLL_INTERVAL)
     return contacts
 
 
@@ -76,7 +76,7 @@ async def _contact_seed(driver: Driver, address: str, seconds: float) -> cluster
             error = f"it is not a peer port of this cluster ({error})"
         return cluster_pb2.SeedContact(address=address, error=tls.explain_tls_failure(error) or error)
     if origin.node_id != own.node_id:
-        driver.add_seed(origin.node_id, address)
+        driver.seeds.add(origin.node_id, address)
     elif origin != own:
         return cluster_pb2.SeedContact(address=address, error=f"it is also named {own.node_id}; change one node_id")
     return cluster_pb2.SeedContact(address=address, node_id=origin.node_id)

@@ -53,7 +53,7 @@ async def probe_directly(driver: Driver, record: Record, seconds: float) -> floa
     probe, name = ProbeRequest(record.origin), record.origin.node_id
     address = member_of(record).peer_address
     exchange = ProbeExchange(driver.protocol, Call(Peer(address, name), probe, timeout=seconds), probe, relayed=True)
-    return exchange.clock if await driver.run_probe(exchange) else None
+    return exchange.clock if await driver.calls.run_probe(exchange) else None
 
 
 async def _relay_to_member(driver: Driver, record: Record, seconds: float) -> float | None:

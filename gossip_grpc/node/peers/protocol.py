@@ -20,7 +20,7 @@ clock, and both carry the same bytes. After every input, including a client's wr
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
-from typing import cast
+from typing import Any, cast
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange, Peer
@@ -69,6 +69,9 @@ from gossip_grpc.node.wire.voters import decode_voters, encode_voter_set, encode
 
 _MAX_WHOLE_DIGEST_FLAGS = 1_000
 """The most addresses whose failed round is remembered. A peer that has left is never called again to clear its flag."""
+
+Step = Callable[[Callable[[float], Any]], Any]
+"""Applies an input to the protocol, which receives the current time, and executes the effects."""
 
 FOREIGN_REASONS = (Reason.FOREIGN_CLUSTER, Reason.INCOMPATIBLE_PROTOCOL)
 """Rejections by a node of another cluster or protocol version. They mean that the intended peer did not respond."""

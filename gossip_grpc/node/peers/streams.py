@@ -15,7 +15,7 @@ from collections import Counter, deque
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterable, Iterator, Mapping
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any, cast
+from typing import TYPE_CHECKING, cast
 
 import grpc
 import grpc.aio
@@ -29,7 +29,7 @@ from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.node.peers import channels
 from gossip_grpc.node.peers.handshakes import HandshakeBackoff
 from gossip_grpc.node.peers.links import Link, WriteFrames
-from gossip_grpc.node.peers.protocol import PeerProtocol
+from gossip_grpc.node.peers.protocol import PeerProtocol, Step
 from gossip_grpc.node.peers.stamps import Stamps
 from gossip_grpc.node.wire import links as wire
 from gossip_grpc.process.runtime.tasks import TaskSupervisor, is_cancelled
@@ -143,7 +143,7 @@ class LinkStreams:
     def __init__(
         self,
         protocol: PeerProtocol,
-        step: Callable[[Callable[[float], Any]], Any],
+        step: Step,
         log_peer_error: Callable[[str, str, str], None],
         background: TaskSupervisor,
         certificates: ReloadingCredentials | None,

@@ -1,12 +1,7 @@
 """Propagates failures and service changes to peers while the disk is full or stalled.
 
-A node reveals its own writes to peers only once they are on its disk (storage/writer.py). If the disk is late, *urgent*
-records are exempt: the node's member record, its accusations, and its service instances. Otherwise a full disk would
-keep dead services healthy everywhere. Losing such a record in a crash is harmless, because the node writes its member
-record and its instances again when it starts.
-
-Anti-entropy cannot carry these records, since a delta would include the clients' unsaved writes. So they are pushed as
-rumors, and resent until they are on disk.
+Anti-entropy cannot carry the *urgent* records of core/disclosure.py, since a delta would include the clients' unsaved
+writes. So they are pushed as rumors, and resent until they are on disk.
 """
 
 from __future__ import annotations
@@ -15,10 +10,9 @@ import asyncio
 import contextlib
 from collections.abc import Callable, Hashable
 
-from gossip_grpc.core.model.archive import ARCHIVE_PREFIX
-from gossip_grpc.core.model.changes import Area, DiskChanges
-from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import SYSTEM_KINDS, Kind, Record
+from gossip_grpc.core.disclosure import find_urgent_records
+from gossip_grpc.core.model.changes import DiskChanges
+from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.node.storage.writer import Storage
 
@@ -30,13 +24,6 @@ RESEND_INTERVAL = 2.0
 
 MAX_RESENT_RECORDS = 250
 """The most records per resend. Further records take turns."""
-
-
-def is_urgent(record: Record) -> bool:
-    """Whether a record is about membership or a service instance."""
-    if record.kind is Kind.REGISTER and record.slot.startswith(ARCHIVE_PREFIX):
-        return False  # after a crash, a batch's seal would be covered as a lost write
-    return record.kind in SYSTEM_KINDS or (record.kind is Kind.REGISTER and record.slot.startswith(RESERVED_PREFIX))
 
 
 class UrgentWrites:
@@ -55,10 +42,9 @@ class UrgentWrites:
 
     def track(self, changes: DiskChanges, ticket: int) -> None:
         """Track the urgent records among changes that were submitted to the disk."""
-        for record, area, *_ in changes.stored if changes.has_own_writes else ():
-            if is_urgent(record) and area is Area.SLOT and record.origin == changes.origin:
-                self._unsaved[record.kind, record.slot] = record, ticket
-                self._has_news.set()
+        for record in find_urgent_records(changes) if changes.has_own_writes else ():
+            self._unsaved[record.kind, record.slot] = record, ticket
+            self._has_news.set()
 
     async def run(self) -> None:
         """Push the records that the disk has not saved in time, for as long as the node runs."""

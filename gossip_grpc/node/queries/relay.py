@@ -112,7 +112,7 @@ class QueryRelay:
             try:
                 check_peer_query(content.query)
             except RemoteError as error:
-                self._driver.log_peer_error("refused a peer's message", link.address, str(error))
+                self._driver.errors.log_peer_error("refused a peer's message", link.address, str(error))
             else:
                 self._relay_query(link, sender, content.query, content.route)
 

@@ -129,7 +129,7 @@ class RunningNode:
         self.copies = CopyWaits(driver, storage, copy_requests)
         self.unconfirmed = UnconfirmedWrites(driver, storage, copy_requests)
         self.disk = DiskMonitor(driver, storage, config.http_listen)
-        self.disk.on_change.append(driver.send_saved_records)
+        self.disk.on_change.append(driver.disk.send_saved_records)
         self.bulk_writes = BulkWriteGate(driver, storage)
         self.heartbeats = ClientHeartbeats(driver, self.disk, watchers, config.max_connection_age)
         self.sync_preference = SyncPreference(driver)
@@ -192,7 +192,7 @@ class RunningNode:
         if waits_for_disk:
             # See `BatchedCaller`. A span must include the commit.
             if getattr(context, "can_hold_response", False) and self.config.tracing == "off":
-                context.wait_durable = self.driver.wait_all_durable
+                context.wait_durable = self.driver.disk.wait_all_durable
             else:
                 await self.wait_durable()
         return response
@@ -265,7 +265,7 @@ class RunningNode:
             LocalError: the disk is failing. The write stays in memory.
         """
         if durability == common_pb2.DURABILITY_DISK:
-            await self.driver.wait_all_durable()
+            await self.driver.disk.wait_all_durable()
 
     async def list_page(
         self,

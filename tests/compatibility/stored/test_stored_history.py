@@ -14,7 +14,7 @@ from typing import Any
 import pytest
 
 from gossip_grpc import Config, Node
-from gossip_grpc.node.peers import driver
+from gossip_grpc.node.peers import seeds
 from gossip_grpc.node.storage import backups
 from tests.compatibility.stored import FOLDER, read, read_own_address
 from tests.compatibility.stored.test_stored_data import extract_archive
@@ -27,7 +27,7 @@ def recorded(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest
     contents: dict[str, Any] = json.loads(request.param.read_text())
     began = contents["at"] - time.monotonic()
     monkeypatch.setattr(time, "time", lambda: began + time.monotonic())  # versions and values expire
-    monkeypatch.setattr(driver, "MAX_REMEMBERED_SEEDS", 0)  # other programs may have the recorded ports by now
+    monkeypatch.setattr(seeds, "MAX_REMEMBERED_SEEDS", 0)  # other programs may have the recorded ports by now
     return contents
 
 

@@ -149,7 +149,7 @@ async def test_foreign_nodes_at_the_addresses_of_former_members_do_not_block_sta
         async with Node(first) as a, Node(Config(node_id="b", peer_listen=recycled, join=(own,), **ports)) as b:
             await b.wait_ready()
             while "b" not in a.engine.store.members():
-                await a.driver.wait_for_call(1)
+                await a.driver.calls.wait_for_call(1)
             await a.stop()  # before b leaves
         async with Node(Config(node_id="x", cluster="other", peer_listen=recycled, **ports)), Node(first) as a:
             await a.wait_ready()
@@ -267,7 +267,7 @@ async def test_a_name_with_an_address_of_each_family_is_one_seed(
     def build_node(name: str, address: str) -> Node:
         return Node(replace(config(name, peer_listen=address, strict_conditions=True), join=names))
 
-    monkeypatch.setattr(driver, "look_up_address", look_up_both)
+    monkeypatch.setattr("gossip_grpc.node.peers.seeds.look_up_address", look_up_both)
     addresses = free_ports(seeds)
     names = tuple(address.replace("127.0.0.1", "localhost") for address in addresses)
     async with build_node("a", addresses[0]) as node, build_node("b", addresses[1]) as peer:

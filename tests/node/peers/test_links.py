@@ -84,7 +84,7 @@ class Neighbour:
 
     @property
     def complaints(self) -> list[str]:
-        return [error for _, error in self.driver.recent_peer_errors()]
+        return [error for _, error in self.driver.errors.list_recent()]
 
     def want(self, *others: Neighbour) -> None:
         self.want_at(*((other.address, other.name) for other in others))

@@ -9,7 +9,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.embedding import bare_node as node_module
-from gossip_grpc.node.peers import driver, routes
+from gossip_grpc.node.peers import driver, routes, seeds
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.config.addresses import Address
 from tests.support import nodes
@@ -151,7 +151,7 @@ async def test_a_seed_that_resolves_late_still_determines_the_advertised_address
         assert node.driver.protocol.sender.address == node.peer_address
         ways["127.0.0.2"] = "10.9.9.9"
         late_names["other.test"] = ["127.0.0.2:1"]
-        await until(lambda: "other.test:1" in node.driver._resolved)  # noqa: SLF001  must have no effect
+        await until(lambda: "other.test:1" in node.driver.seeds._resolved)  # noqa: SLF001  must have no effect
         assert node.peer_address.startswith("10.0.0.1:"), "the address is already chosen"
 
 
@@ -210,7 +210,7 @@ async def test_a_node_reports_that_a_late_seed_cannot_reach_it(
 async def test_a_name_that_resolves_again_is_no_longer_reported_as_a_problem(late_names: dict[str, list[str]]) -> None:
     late = nodes.config("b", join=("seed.test:1",), bootstrap_window=3600)
     async with asyncio.timeout(DEADLINE), Node(nodes.config("a")) as seed, Node(late) as node:
-        await until(lambda: ("seed.test:1", "no name server") in node.driver.recent_peer_errors())
+        await until(lambda: ("seed.test:1", "no name server") in node.driver.errors.list_recent())
         late_names["seed.test"] = [seed.peer_address]
         await node.wait_ready()
         assert not [problem for problem in (await node.status()).problems if "no name server" in problem]
@@ -227,5 +227,5 @@ def late_names(monkeypatch: pytest.MonkeyPatch) -> dict[str, list[str]]:
         return names[host]
 
     monkeypatch.setattr(routes, "look_up", look_up)
-    shorten(monkeypatch, driver, "SEED_RETRY_INTERVAL", 0.01)
+    shorten(monkeypatch, seeds, "SEED_RETRY_INTERVAL", 0.01)
     return names

@@ -52,12 +52,12 @@ async def test_nodes_of_adjacent_versions_form_one_cluster(spoken: dict[str, Ver
                 while not other.driver.streams.received["None"]:
                     for links in node.driver.protocol.links.open.values():
                         node.driver.streams.write(WriteFrames(links[-1], None, [LATER]))
-                    await node.driver.wait_for_call(0.1)
+                    await node.driver.calls.wait_for_call(0.1)
             await a.kv.put("from-a", "1")
             await b.kv.put("from-b", "2")
             for node in (a, b):
                 while {entry.key async for entry in node.kv.list()} != {"from-a", "from-b"}:
-                    await node.driver.wait_for_call(0.1)
+                    await node.driver.calls.wait_for_call(0.1)
             assert a.engine.stats.refused == b.engine.stats.refused == 0
 
 
@@ -75,7 +75,7 @@ async def test_a_node_two_versions_ahead_is_rejected_and_reports_it(
         old = await stack.enter_async_context(Node(config("old")))
         new = await stack.enter_async_context(Node(config("new", old, bootstrap_window=3)))
         while new.engine.stats.rounds_failed < 20:  # four per second, so this outlasts the window
-            await new.driver.wait_for_call(1)
+            await new.driver.calls.wait_for_call(1)
         status = await new.status()
         assert not status.ready
         assert (

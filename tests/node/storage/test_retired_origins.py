@@ -29,7 +29,7 @@ async def test_compacted_members_leave_the_disk_and_stay_covered(tmp_path: Path)
         a.driver.step(lambda now: a.engine.store.merge(shares, now))
         assert [await client.counter.compact("jobs") for _ in range(3)] == [200, 50, 0]
         while not a.engine.store.coverage.archive.size:
-            await a.driver.wait_for_call(0.1)
+            await a.driver.calls.wait_for_call(0.1)
         listed = 1 + len(origins) - a.engine.store.coverage.archive.size
     with contextlib.closing(sqlite3.connect(tmp_path / "state.db")) as database:
         assert database.execute("SELECT count(*) FROM origins").fetchone() == (listed,)
@@ -50,7 +50,7 @@ async def test_the_shares_of_workers_that_have_left_are_folded_and_survive_a_res
                 await worker.wait_ready()
                 await worker.counter.add("jobs")
         while len(a.engine.store.counters.all_records("jobs")) > 10:
-            await a.driver.wait_for_call(0.1)
+            await a.driver.calls.wait_for_call(0.1)
     async with asyncio.timeout(DEADLINE), Node(stored) as a:
         assert a.engine.store.counters.value("jobs") == 40
         assert len(a.engine.store.counters.all_records("jobs")) <= 10

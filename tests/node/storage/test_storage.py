@@ -694,17 +694,17 @@ async def test_a_full_disk_stops_writes_until_there_is_space_and_loses_nothing(s
         assert "full" in status.storage.error
         assert status.storage.pending_changes
         with pytest.raises(LocalError, match="until they are on disk"):
-            await node.driver.wait_own_writes_durable()
+            await node.driver.disk.wait_own_writes_durable()
         # Peers now get nothing from this node, but it still receives their writes.
         await other.kv.put("theirs", "1")
         async for event in node.kv.watch("theirs"):
             if event.entry is not None:
                 break
-        await until(lambda: any("the disk is full" in error for _, error in other.driver.recent_peer_errors()))
+        await until(lambda: any("the disk is full" in error for _, error in other.driver.errors.list_recent()))
         filler.unlink()
         await _wait_recovered(node.storage)
         await node.kv.put("after", "1")
-        await node.driver.wait_own_writes_durable()
+        await node.driver.disk.wait_own_writes_durable()
         image = crash_image(small_disk / "d", small_disk / "image")
     found = {kept.record.slot for kept in backups.read_stored_records(image) if kept.record.kind is Kind.REGISTER}
     assert found == {"before", "after", "theirs", *(f"k{index}" for index in pending)}

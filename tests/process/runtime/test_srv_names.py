@@ -14,7 +14,7 @@ import pytest
 from gossip_grpc import AsyncClient, Client, Node
 from gossip_grpc.client.transport import srv_targets
 from gossip_grpc.errors import ConfigError, InvalidArgumentError, UnavailableError
-from gossip_grpc.node.peers import driver
+from gossip_grpc.node.peers import seeds
 from gossip_grpc.process.runtime import srv_lookup
 from gossip_grpc.process.runtime.srv_lookup import look_up_srv
 from tests.conftest import skip_or_fail
@@ -57,7 +57,7 @@ class SrvServer:
 def dns(monkeypatch):
     if not shutil.which("dnsmasq"):
         skip_or_fail("dnsmasq is not installed")
-    shorten(monkeypatch, driver, "SEED_RESOLVE_INTERVAL", 0.05)
+    shorten(monkeypatch, seeds, "SEED_RESOLVE_INTERVAL", 0.05)
     shorten(monkeypatch, srv_targets, "SRV_RETRY_INTERVAL", 0.05)
     shorten(monkeypatch, srv_targets, "SRV_REFRESH_INTERVAL", 0.05)
     server = SrvServer()

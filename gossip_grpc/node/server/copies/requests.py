@@ -142,7 +142,7 @@ class CopyRequests:
 
     async def _commit_store(self) -> Durability:
         """Save all that the store holds, if the node has a disk, and return where it is then."""
-        await self._driver.wait_all_durable()
+        await self._driver.disk.wait_all_durable()
         return Durability.MEMORY if self._storage is None else Durability.DISK
 
     async def _report_progress(self, query: query_pb2.Query, writes: Session) -> bytes:

@@ -80,7 +80,7 @@ def _config_report(node: RunningNode) -> str:
 
 
 def _members_report(node: RunningNode) -> str:
-    engine, now, complaints = node.engine, node.driver.now(), node.driver.recent_peer_errors()
+    engine, now, complaints = node.engine, node.driver.now(), node.driver.errors.list_recent()
     names = sorted(
         engine.store.members(), key=lambda name: (engine.view.membership.status(name) is MemberState.ALIVE, name)
     )

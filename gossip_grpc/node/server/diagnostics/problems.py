@@ -59,7 +59,7 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
     alive = sum(engine.view.membership.status(name) is MemberState.ALIVE for name in members)
     if len(dead) > 1:  # a single one is obvious from the member list
         yield f"{len(dead)} members appear dead: {join_names(dead)}. If they are running, the network is partitioned."
-    for peer, error in node.driver.recent_peer_errors():
+    for peer, error in node.driver.errors.list_recent():
         if not (health.ready and error.startswith("UNAVAILABLE")):  # the member list shows unreachable peers
             yield f"The peer at {peer}: {error}"
     last = engine.view.scheduler.last_success

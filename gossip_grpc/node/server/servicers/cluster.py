@@ -219,7 +219,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.ClusterServiceExplainMemberResponse:
         self._node.sessions.check_joined()
         driver = self._node.driver
-        return members.explain_member(driver.engine, request.node_id, driver.now(), driver.recent_peer_errors())
+        return members.explain_member(driver.engine, request.node_id, driver.now(), driver.errors.list_recent())
 
     async def WatchMembers(
         self, request: cluster_pb2.ClusterServiceWatchMembersRequest, context: Any
@@ -260,7 +260,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         voters = node.engine.store.promise.voters
         node.driver.step(partial(node.engine.forget_member, request.node_id))
         if node.engine.store.promise.voters is not voters:
-            await node.driver.wait_all_durable()
+            await node.driver.disk.wait_all_durable()
         return cluster_pb2.ClusterServiceForgetMemberResponse()
 
     async def Ping(

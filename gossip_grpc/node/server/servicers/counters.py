@@ -320,7 +320,7 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             self._unsent_hits, self._batch_end = {}, now + FLUSH_INTERVAL
         unsent = self._unsent_hits.pop(key, 0) + amount
         if is_near_limit(limit, remaining, amount, unsent, is_busy=True):  # commits are paced only on a busy node
-            self._node.driver.is_commit_urgent = True
+            self._node.driver.disk.is_commit_urgent = True
         elif len(self._unsent_hits) < MAX_BUFFERED_KEYS:
             self._unsent_hits[key] = unsent
             if may_wait and not is_near_limit(limit, remaining, amount, unsent):

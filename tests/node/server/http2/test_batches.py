@@ -68,7 +68,7 @@ async def test_a_call_that_waits_fails_or_is_cancelled_affects_no_other_of_its_b
 
 @pytest.mark.parametrize(("calls", "lanes"), [(1, 1), (dispatch.MAX_CALLS_TO_SHARE + 1, 2)])
 async def test_only_the_quiet_connections_of_a_client_share_a_lane(node, client, monkeypatch, calls, lanes):
-    monkeypatch.setattr(node.driver, "wait_all_durable", lambda *_: asyncio.Event().wait())
+    monkeypatch.setattr(node.driver.disk, "wait_all_durable", lambda *_: asyncio.Event().wait())
     client.send(b"".join(call(2 * index + 1, "Put", put()) for index in range(calls)))
     async with connect(node.client_address) as other:
         other.send(call(1, "Put", put()))
