@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import re
-import sys
 import time
 from contextlib import suppress
 from datetime import datetime
@@ -26,13 +25,6 @@ def format_time(unix_time: float | None) -> str:
     if unix_time is None:
         return ""
     return datetime.fromtimestamp(unix_time).astimezone().isoformat(" ", "seconds").replace("+00:00", "Z")
-
-
-def format_time_for_stdout(unix_time: float, piped_format: str) -> str:
-    """Format a moment in full for a terminal, and in a local `strftime` format, which scripts rely on, for a pipe."""
-    if not sys.stdout.isatty():
-        return datetime.fromtimestamp(unix_time).astimezone().strftime(piped_format)
-    return format_time(unix_time).replace(" ", " " if " " in piped_format else "T")  # the same number of words
 
 
 class PastTimeType(click.ParamType):  # type: ignore[type-arg]  # not generic in older versions

@@ -99,7 +99,7 @@ def _format_line(event: _WatchEvent, about: str) -> str:
 
 def format_time(at: float | None) -> str:
     """Format the time of an event. Snapshot entries have none, so they get the current time."""
-    return times.format_time_for_stdout(time.time() if at is None else at, "%H:%M:%S")
+    return times.format_time(time.time() if at is None else at).replace(" ", "T")  # one word, for scripts
 
 
 def format_value(given: str | bytes) -> str:
