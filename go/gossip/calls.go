@@ -121,10 +121,11 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 	receipt := findReceipt(ctx)
 	request = receipt.attachTo(request)
 	isPinned := false
-	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok {
-		wait = c.ownWrites.completeWait(wait, c.config.Logger)
-		request, isPinned = wait, wait.GetSession() == nil && c.hasSeveralNodes() // it concerns what one node holds
-		defer func() { c.ownWrites.recordWait(err) }()
+	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok && wait.GetSession() == nil {
+		if !wait.GetAllWrites() {
+			return errNoReceipt
+		}
+		isPinned = c.hasSeveralNodes() // it concerns what one node holds
 	}
 	for failures := 1; ; failures++ {
 		if err := c.throttle.admit(ctx, !isLimiter); err != nil {
@@ -145,7 +146,6 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		cancel()
 		if c.throttle.recordResult(err); err == nil {
 			if !isLimiter && isProvable(method, rule) {
-				c.ownWrites.add(response)
 				receipt.add(response)
 			}
 			return nil
@@ -190,12 +190,8 @@ func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, meth
 		c.reportFailure(l, err)
 		return nil, err
 	}
-	receipt := findReceipt(ctx)
-	if method == gossipv1.KeyValueService_PutMany_FullMethodName {
-		stream = uploadStream{stream, &c.ownWrites, receipt}
-	}
-	if receipt != nil {
-		stream = receiptStream{stream, receipt}
+	if receipt := findReceipt(ctx); receipt != nil {
+		stream = receiptStream{stream, receipt, method == gossipv1.KeyValueService_PutMany_FullMethodName}
 	}
 	return stream, nil
 }

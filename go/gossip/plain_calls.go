@@ -101,7 +101,7 @@ func (c *Client) Resolve(ctx context.Context, service string, tags ...string) ([
 // WaitForCopies waits until that many other nodes hold the writes of the context's receipt; see WithReceipt. After the
 // reason SESSION_LOST, make those writes again with a new receipt.
 //
-// Without a receipt it waits for all writes of the client, and only the first of several callers may learn of a loss.
+// It fails if no write was made with that receipt, because it could then prove nothing.
 func (c *Client) WaitForCopies(ctx context.Context, nodes int) error {
 	if nodes < 1 || nodes > math.MaxInt32 {
 		return fmt.Errorf("gossip: nodes must be 1 to %d, but is %d", math.MaxInt32, nodes)

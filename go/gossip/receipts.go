@@ -4,9 +4,12 @@ import (
 	"cmp"
 	"context"
 	"slices"
+	"strings"
 	"sync"
 
 	"google.golang.org/grpc"
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/reflect/protoreflect"
 
@@ -17,6 +20,15 @@ const (
 	sequenceBlock = 8192 // a node skips more sequences than this after a crash
 	maxBlocks     = 500
 )
+
+var errNoReceipt = status.Error(codes.InvalidArgument,
+	"gossip: a wait for copies needs the receipt of its writes; make the writes and the wait with one context from WithReceipt")
+
+// isProvable reports whether a wait must cover the writes of a method. Hits and registrations are expendable.
+func isProvable(method string, rule gossipv1.Retry) bool {
+	return rule != gossipv1.Retry_RETRY_READ_ONLY && method != gossipv1.CounterService_Limit_FullMethodName &&
+		!strings.HasPrefix(method, "/gossip.v1.DiscoveryService/")
+}
 
 // block is a range of one origin's sequences. A node's last write before a crash is the last one of its block.
 type block struct {
@@ -60,6 +72,7 @@ type receipt struct {
 	mu     sync.Mutex
 	writes writeSummary
 	clock  uint64
+	isUsed bool // also by a write that changed nothing, such as the delete of a missing key
 }
 
 func findReceipt(ctx context.Context) *receipt {
@@ -72,7 +85,7 @@ func (r *receipt) add(response any) {
 		r.mu.Lock()
 		defer r.mu.Unlock()
 		r.writes.addSession(written.GetSession())
-		r.clock = max(r.clock, written.GetSession().GetClock())
+		r.clock, r.isUsed = max(r.clock, written.GetSession().GetClock()), true
 	}
 }
 
@@ -86,9 +99,9 @@ func (r *receipt) attachTo(request any) any {
 		return request
 	}
 	r.mu.Lock()
-	session, clock := r.writes.buildSession(), r.clock
+	session, clock, isUsed := cmp.Or(r.writes.buildSession(), new(gossipv1.Session)), r.clock, r.isUsed
 	r.mu.Unlock()
-	if session == nil {
+	if !isUsed {
 		return request
 	}
 	session.Clock = clock
@@ -97,10 +110,19 @@ func (r *receipt) attachTo(request any) any {
 	return attached.Interface()
 }
 
-// receiptStream sends a receipt with the requests of a stub's stream.
+// receiptStream sends a receipt with the requests of a stub's stream, and adds the writes of PutMany to it.
 type receiptStream struct {
 	grpc.ClientStream
-	receipt *receipt
+	receipt  *receipt
+	isUpload bool
+}
+
+func (s receiptStream) RecvMsg(response any) error {
+	err := s.ClientStream.RecvMsg(response)
+	if err == nil && s.isUpload {
+		s.receipt.add(response)
+	}
+	return err
 }
 
 func (s receiptStream) SendMsg(request any) error {

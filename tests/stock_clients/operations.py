@@ -280,7 +280,7 @@ async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node
     programs = await connect(address)
     with_threads = [one for one in programs if one.name in ("python", "java")]  # the others need a receipt
     callers = {
-        "first": (programs, "put"),
+        "first": (with_threads, "put"),
         "proven": (programs, "receipt-put"),
         "proven-stream": (programs, "receipt-upload"),
         "thread": (with_threads, "put"),
@@ -304,7 +304,7 @@ async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node
 
 async def test_a_program_that_repeats_only_its_last_write_counts_once(lone_node, connect):
     address, lose_writes = lone_node
-    programs = await connect(address)
+    programs = [one for one in await connect(address) if one.name in ("python", "java")]  # the others need a receipt
     for program in programs:
         await program.call("put", "note", "never-repeated")
         await program.call("add", program, 1)
@@ -313,9 +313,7 @@ async def test_a_program_that_repeats_only_its_last_write_counts_once(lone_node,
         for _ in range(2):
             assert (await program.attempt("copies", 1)).words[:1] == ["SESSION_LOST"], program
         assert await program.call("add", program, 1) == ["1"]
-        assert not any("deprecated" in line for line in program.log), program
         await program.call("copies", 1)
-    await expect_log([one for one in programs if one.name in ("go", "typescript")], "without a receipt is deprecated")
 
 
 async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_path, monkeypatch):

@@ -1,6 +1,6 @@
 // The proof of some writes. WaitForCopies in cluster.proto states the rules.
-import { create } from "@bufbuild/protobuf";
-import { type Dot, type Session, SessionSchema } from "./gen/gossip/v1/common_pb.js";
+import { create, type DescMethod, getOption } from "@bufbuild/protobuf";
+import { Retry, rule, type Session, SessionSchema } from "./gen/gossip/v1/common_pb.js";
 import { Sequences } from "./sequences.js";
 
 /** A node skips more sequences than this after a crash. Its last write before the crash thus keeps a dot of its own. */
@@ -13,26 +13,30 @@ const MAX_DOTS = 500;
  */
 export class Receipt {
   readonly #sequences = new Sequences(MAX_DOTS, BLOCK_SIZE);
-  #clock = 0n;
+  /** Undefined before the first write, which may have changed nothing and so have no dot. */
+  #clock: bigint | undefined;
 
   /** The writes as the `session` of a stub's request. Undefined before the first write. */
   get session(): Session | undefined {
     const dots = this.#sequences.list();
     const complete = new Sequences().advance(dots).list();
-    return dots.length ? create(SessionSchema, { clock: this.#clock, dots, complete }) : undefined;
+    return this.#clock === undefined ? undefined : create(SessionSchema, { clock: this.#clock, dots, complete });
   }
 
   /** Adds the `session` of a stub's response, or of another receipt. */
   add(session: Session | undefined): this {
     if (!session) return this;
-    if (session.clock > this.#clock) this.#clock = session.clock;
+    if (session.clock >= (this.#clock ?? 0n)) this.#clock = session.clock;
     this.#sequences.advance([...session.dots, ...session.complete]);
     return this;
   }
 }
 
-export function omitWrites({ session }: Receipt, isUnwanted: (dot: Dot) => boolean): Receipt {
-  return new Receipt().add(
-    session && { ...session, dots: session.dots.filter((dot) => !isUnwanted(dot)), complete: [] },
-  );
+const DATA_METHODS = /^(KeyValue|Set|Event)Service|^CounterService\.(Add|Reset|Delete|Compact)$/;
+
+/** Adds a response to the receipt if it is that of a write. Hits and registrations are expendable. */
+export function recordWrite(receipt: Receipt | undefined, method: DescMethod, response: object): void {
+  const isWrite = getOption(method, rule).retry !== Retry.READ_ONLY;
+  if (isWrite && DATA_METHODS.test(`${method.parent.name}.${method.name}`))
+    receipt?.add((response as { session?: Session }).session ?? create(SessionSchema));
 }

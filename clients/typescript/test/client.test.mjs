@@ -130,19 +130,30 @@ test("a call that acts on one node needs one address", async (t) => {
 test("a signal ends calls and streams, and finished calls leave no listeners", async () => {
   const controller = new AbortController();
   const { signal } = controller;
-  await client.add("listeners", 1, { signal });
+  const receipt = new Receipt();
+  await client.add("listeners", 1, { signal, receipt });
   assert.deepEqual(getEventListeners(signal, "abort"), []);
   const mirror = await client.mirror("signal/", { signal }).ready();
   await client.register({ service: "signal", port: 80 }, { signal });
   const [events, lists] = [client.subscribe("signal", { signal }), client.watchService("other", { signal })];
   await lists.next();
   const ends = [events.next(), lists.next()];
-  const wait = client.waitForCopies({ nodes: 5, signal });
+  const wait = client.waitForCopies({ nodes: 5, signal, receipt });
   controller.abort(new Error("stop"));
   await assert.rejects(wait, /stop/);
   for (const end of ends) assert.equal((await end).done, true);
   assert.equal(mirror.isStale, true);
   await until(async () => !(await client.resolve("signal")).length);
+});
+
+test("a wait for copies needs a receipt that a write was given", async () => {
+  await client.put("unproven", "value");
+  for (const options of [undefined, {}, { receipt: new Receipt() }])
+    await assert.rejects(client.waitForCopies(options), /needs the receipt/);
+  await assert.rejects(client.stub(ClusterService).waitForCopies({}), /needs the receipt/);
+  const receipt = new Receipt();
+  await client.delete("missing", { receipt });
+  assert.ok(receipt.session);
 });
 
 test("a subscription says when it is ready", async () => {

@@ -2,6 +2,7 @@
 import { createInterface } from "node:readline";
 import { PassThrough } from "node:stream";
 import { Client, type DrainableRegistration, GossipError, type Instance, Receipt } from "gossip-grpc";
+import { ClusterService } from "gossip-grpc/v1/cluster";
 import { KeyValueService } from "gossip-grpc/v1/kv";
 
 type Words = unknown[];
@@ -32,7 +33,7 @@ const verbs: Record<string, Verb> = {
   counter: async ([key], options) => [await client.getCounter(key, options)],
   add: async ([key, amount], options) => [await client.add(key, Number(amount), options)],
   publish: ([topic, text], options) => client.publish(topic, text, options).then(none),
-  copies: ([nodes], options) => client.waitForCopies({ nodes: Number(nodes), ...options }).then(none),
+  copies: ([nodes], options) => client.stub(ClusterService).waitForCopies({ nodes: Number(nodes), allWrites: true }, options).then(none),
   register: ([service, address, port]) =>
     client.register({ service, address, port: Number(port) }).then((made) => registrations.set(port, made)).then(none),
   drain: ([, , port]) => registrations.get(port)!.drain({ wait: 0 }).then(none),
@@ -52,13 +53,13 @@ const verbs: Record<string, Verb> = {
   },
   async *sell([key, mode], { timeout }) {
     for (const _ of [1, 2]) {
-      const options = { timeout, receipt: mode.startsWith("receipt") ? new Receipt() : undefined };
+      const options = { timeout, receipt: new Receipt() };
       const entries = [{ key, value: { kind: { case: "text" as const, value: "sale" } } }];
       await (mode.endsWith("upload") ? client.stub(KeyValueService).putMany([{ entries }], options) : client.put(key, "sale", options));
       yield ["written"];
       await new Promise<void>((resolve) => gates.set(key, resolve));
       const report = (call: Promise<unknown>) => call.then(() => "confirmed", (error) => error.reason);
-      yield [...(options.receipt ? [await report(client.get(key, options))] : []), await report(client.waitForCopies(options))];
+      yield [await report(client.get(key, options)), await report(client.waitForCopies(options))];
     }
   },
   gaps([topic]) {

@@ -115,7 +115,8 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 	case "publish":
 		return nil, client.Publish(ctx, name, arguments[1])
 	case "copies":
-		return nil, client.WaitForCopies(ctx, int(parse(name)))
+		_, err := client.Cluster.WaitForCopies(ctx, &gossipv1.ClusterServiceWaitForCopiesRequest{Nodes: uint32(parse(name)), AllWrites: true})
+		return nil, err
 	case "register":
 		return nil, client.Register(forever, &gossip.Registration{Service: name, Address: arguments[1], Port: uint32(parse(arguments[2]))})
 	case "resolve":
@@ -151,20 +152,13 @@ func sell(ctx context.Context, client *gossip.Client, key, mode string, emit fun
 		return map[bool]string{true: "confirmed", false: cmp.Or(gossip.Reason(err), "-")}[err == nil]
 	}
 	for range 2 {
-		ctx, hasReceipt := ctx, strings.HasPrefix(mode, "receipt")
-		if hasReceipt {
-			ctx = gossip.WithReceipt(ctx)
-		}
+		ctx := gossip.WithReceipt(ctx)
 		if err := write(ctx, client, key, strings.HasSuffix(mode, "upload")); err != nil {
 			return err
 		}
 		emit("written")
 		<-gate
-		var outcomes []string
-		if hasReceipt {
-			outcomes = []string{report(client.GetCounter(ctx, key))}
-		}
-		emit(append(outcomes, report(nil, client.WaitForCopies(ctx, 1)))...)
+		emit(report(client.GetCounter(ctx, key)), report(nil, client.WaitForCopies(ctx, 1)))
 	}
 	return nil
 }
