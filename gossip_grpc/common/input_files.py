@@ -1,8 +1,4 @@
-"""Reads user-supplied text and TOML files from any editor, with size limits and clear errors.
-
-UTF-8 and UTF-16 with a byte order mark, as Windows saves them, are accepted. Interpreting the contents is up to the
-caller.
-"""
+"""Reads the UTF-8 text and TOML files that users write, with size limits and clear errors."""
 
 from __future__ import annotations
 
@@ -10,9 +6,6 @@ import io
 import os
 import re
 import unicodedata
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
-from collections.abc import Iterator
-from itertools import count
 from pathlib import Path
 from typing import IO, Any
 
@@ -23,10 +16,6 @@ MAX_FILE_BYTES = 16 << 20
 
 The largest value fits into a line even if fully escaped.
 """
-
-CONSUL_SERVICE_ADVICE = (
-    "rewrite it as a [[service]] table of a services file; see docs/discovery-reference.md#consul-service-definitions"
-)
 
 _MAX_SIZE_TEXT = f"{MAX_FILE_BYTES >> 20} MiB"
 _ADVICE = "fix it or use another file"
@@ -48,13 +37,12 @@ def read_text(path: str | Path, errors: str = "strict") -> str:
     except (OSError, ValueError) as error:  # ValueError: a path with a null byte
         reason = getattr(error, "strerror", None) or str(error)
         raise ConfigError(f"{path}: cannot be read ({reason}); check the path and its permissions") from None
-    encoding = _detect_encoding(raw)
     try:
-        found = raw.decode(encoding, errors).removeprefix("\ufeff")
+        found = raw.decode("utf-8-sig", errors)
     except UnicodeDecodeError as error:
-        raise _encoding_error(path, raw[: error.start].decode(encoding, "ignore")) from None
-    if errors == "strict" and "\0" in found:  # such as UTF-16 without a byte order mark
-        raise _encoding_error(path, found.partition("\0")[0])
+        raise _encoding_error(path, error.object[: error.start]) from None
+    if "\0" in found:  # valid UTF-8, but no text has it, and UTF-16 is full of it
+        raise _encoding_error(path, raw.partition(b"\0")[0])
     return re.sub("\r\n?", "\n", found)
 
 
@@ -66,52 +54,17 @@ def read_bytes(file: IO[bytes], name: str) -> bytes:
     return found
 
 
-def read_lines(file: IO[bytes], max_bytes: int | None = None) -> Iterator[str]:
-    """Yield the lines of an open file of any size as they arrive, with only one in memory at a time.
-
-    Raises:
-        ConfigError: the next line is too long or is not text. The message starts with its number.
-    """
-    limit_text = f"{max_bytes >> 20} MiB" if max_bytes else _MAX_SIZE_TEXT
-    max_bytes = max_bytes or MAX_FILE_BYTES
-    line = file.read(1)
-    encoding = _detect_encoding(line)
-    end = "\n".encode(encoding)
-    for number in count(1):
-        while len(line) <= max_bytes and not line.endswith(end):
-            if not (more := file.readline(max_bytes + 1 - len(line))):
-                break
-            line += more
-            line += file.read(-len(line) % len(end))  # in UTF-16, a newline byte may be half of another character
-        if len(line) > max_bytes:
-            raise ConfigError(f"line {number}: it is longer than the maximum of {limit_text}")
-        if not line:
-            return
-        try:
-            found = line.decode(encoding)
-        except UnicodeDecodeError:
-            found = "\0"
-        if "\0" in found:
-            raise ConfigError(f"line {number}: it is not UTF-8")
-        yield found.removeprefix("\ufeff")
-        line = b""
-
-
 def append_text(path: str | Path, added: str) -> None:
-    """Append text to a file in the file's own encoding. A missing file is created."""
-    with Path(path).open("a+b") as file:
-        file.seek(0)
-        file.write(added.encode(_detect_encoding(file.read(2))))
+    """Append text to a file. A missing file is created."""
+    with Path(path).open("ab") as file:
+        file.write(added.encode())
 
 
 def shorten_text(path: str | Path, text: str) -> None:
     """Replace a file's text with a shorter one, in place, so that its owner, links and bind mounts stay valid."""
+    data = text.encode()
     with Path(path).open("r+b") as file:
-        encoding = _detect_encoding(file.read(2))
-        data, newline = ("\ufeff" * (encoding != "utf-8") + text).encode(encoding), "\n".encode(encoding)
-        padding = newline * ((file.seek(0, os.SEEK_END) - len(data)) // len(newline))
-        file.seek(0)
-        file.write(data + padding)  # the file is valid before and after the truncation
+        file.write(data.ljust(os.fstat(file.fileno()).st_size, b"\n"))  # valid before and after the truncation
         file.truncate(len(data))
 
 
@@ -133,22 +86,10 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
     except RecursionError:
         raise ConfigError(f"{path}: is nested too deeply for a table of settings; {_ADVICE}") from None
     except ValueError as error:  # includes TOMLDecodeError, and the error for too many digits
-        if is_consul_service(text):
-            raise ConfigError(f"{path}: is a Consul service definition; {CONSUL_SERVICE_ADVICE}") from None
-        if re.match(r'\s*(\[\s*)?\{\s*"', text):
-            raise ConfigError(f"{path}: is JSON, but must be TOML; {_ADVICE}") from None
         problem, position = _split_position(str(error), text)
         is_escape = "\\" in problem or "hex value" in problem
         advice = "put a path with backslashes in single quotes" if is_escape else _ADVICE
         raise ConfigError(f"{path}{position}: is not valid TOML 1.0 ({problem}); {advice}") from None
-
-
-def is_consul_service(text: str) -> bool:
-    """Whether a text looks like a Consul service definition: in JSON or HCL, or as a request of the agent's API."""
-    # `service = [{` on one line would be TOML.
-    in_file = r'^[ \t]*(\{\s*)?("services?"\s*:\s*(\[\s*)?|services?\s*(=\s*\[\s*)?(?=\{\s*\n)|services?\s*)\{'
-    has_frame = re.search(in_file, text, re.MULTILINE) or re.search(r'"Checks?"\s*:', text)
-    return bool(has_frame and re.search(r'\bname"?\s*[:=]', text, re.IGNORECASE))
 
 
 def describe_character(text: str, index: int) -> str:
@@ -174,16 +115,10 @@ def _split_position(message: str, text: str) -> tuple[str, str]:
     return message, ""
 
 
-def _encoding_error(path: str | Path, before: str) -> ConfigError:
+def _encoding_error(path: str | Path, before: bytes) -> ConfigError:
     """Return the error for a file that is not text. `before` is the readable part, which gives the line number."""
-    line = before.count("\n") + 1
+    line = before.count(b"\n") + 1
     return ConfigError(f"{path}: is not UTF-8 (line {line}); save it as UTF-8, or use another file")
-
-
-def _detect_encoding(start: bytes) -> str:
-    """Detect the encoding from the first bytes. Valid UTF-8 never starts like a UTF-16 byte order mark."""
-    marks = {"utf-16-le": BOM_UTF16_LE, "utf-16-be": BOM_UTF16_BE}
-    return next((name for name, mark in marks.items() if start and mark.startswith(start[:2])), "utf-8")
 
 
 def rewind_stream(start: bytes, rest: IO[bytes]) -> IO[bytes]:

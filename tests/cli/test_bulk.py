@@ -16,7 +16,8 @@ import pytest
 from click.testing import CliRunner, Result
 
 from gossip_grpc.cli import progress
-from gossip_grpc.cli.bulk import _EntryReader
+from gossip_grpc.cli.entry_files import JsonFile
+from gossip_grpc.cli.entry_reader import EntryReader
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import AsyncClient, Item
 from gossip_grpc.client.operations.cluster import backup_with_size
@@ -25,6 +26,7 @@ from gossip_grpc.core.model.records import Kind
 from gossip_grpc.node.embedding.node import Node
 
 TIMES = f"expected {parsing.DURATION_SYNTAX}"
+NO_TTL = "ttl is 0; give a positive duration, or omit it for a key that never expires"
 INSTANTS = f"expected {parsing.TIMESTAMP_SYNTAX}; use ttl for a relative time"
 
 
@@ -35,9 +37,9 @@ async def command(node: Node, *args: str, given: bytes = b"") -> Result:
     )
 
 
-async def load(node: Node, *lines: str | bytes) -> Result:
+async def load(node: Node, *lines: str | bytes, options: str = "") -> Result:
     given = b"\n".join(line if isinstance(line, bytes) else line.encode() for line in lines)
-    return await command(node, "load", "-", given=given)
+    return await command(node, "load", "-", *options.split(), given=given)
 
 
 async def test_dump_output_can_be_loaded(node: Node) -> None:
@@ -90,7 +92,7 @@ async def test_entries_are_loaded_however_they_are_broken_into_lines(
         {"key": "b", "value": {"base64": "AA=="}},
         {"key": "c", "value": ""},
     ]
-    assert (await load(node, form(entries))).stdout == "3 entries written\n"
+    assert (await load(node, form(entries), options="--format json")).stdout == "3 entries written\n"
     assert [entry.value async for entry in node.kv.list()] == ["}]\n{", b"\0", ""]
 
 
@@ -101,18 +103,12 @@ async def test_load_rejects_an_oversized_entry_early(node: Node) -> None:
 
 
 async def test_load_rejects_a_truncated_array(node: Node) -> None:
-    loaded = await load(node, '[{"key": "a", "value": "v"},', '{"key": "b",')
+    loaded = await load(node, '[{"key": "a", "value": "v"},', '{"key": "b",', options="--format json")
     said = (
         "Error: line 2: an entry or the array is not closed, so the file may be truncated; "
         "1 entry written; resume with --skip 1\n"
     )
     assert (loaded.exit_code, loaded.stderr) == (2, said)
-
-
-async def test_an_export_of_consul_is_loaded(node: Node) -> None:
-    exported = [{"key": "a", "flags": 0, "value": "YmFy"}, {"key": "b", "flags": 42, "value": "/w=="}]
-    assert (await load(node, json.dumps(exported, indent="\t"))).stdout == "2 entries written\n"
-    assert [entry.value async for entry in node.kv.list()] == ["bar", b"\xff"]
 
 
 async def test_load_resumes_with_skip(node: Node) -> None:
@@ -136,11 +132,6 @@ async def test_load_skips_empty_lines_and_applies_ttls(node: Node) -> None:
     assert record is not None
     assert record.content.node_bound
     assert record.content.expires_at > 0
-
-
-async def test_a_dump_from_before_0_1_0_can_be_loaded(node: Node) -> None:
-    await load(node, '{"key": "a", "value": "v", "ephemeral": true}')
-    assert (await node.kv.get("a")).node_bound
 
 
 async def test_dump_and_load_keep_the_expiry(node: Node) -> None:
@@ -187,7 +178,7 @@ async def test_load_reads_the_json_of_the_other_commands(node: Node, reader: tup
 
 
 async def test_load_warns_once_of_repeated_keys(node: Node) -> None:
-    loaded = await load(node, "key,value\na,1\nb,2\na,3\nb,4\n")
+    loaded = await load(node, "key,value\na,1\nb,2\na,3\nb,4\n", options="--format csv")
     assert loaded.stderr == "Warning: line 4: key 'a' is repeated. Of several entries for a key, the last one counts\n"
     assert (await node.kv.get("a")).value == "3"
 
@@ -202,13 +193,15 @@ async def test_load_prints_the_number_of_entries_as_json(node: Node) -> None:
     [
         ('{"key" "k"}', "invalid JSON: expecting ':' delimiter at column 8"),
         ('{"key":\u00a0"k"}', "invalid JSON: expecting value at column 8: found U+00A0 NO-BREAK SPACE"),
-        (b'{"key": "\xff"}', "it is not UTF-8"),
+        (b'{"key": "\xff"}', "it is not UTF-8; save the file as UTF-8, or unpack it if it is compressed"),
         ("3", 'it must be an object such as {"key": "a", "value": "b"}'),
         ('{"key": "k", "valu": "v"}', "there is no 'valu'; the nearest is 'value'"),
         ('{"value": "v"}', "key must be text"),
         ('{"key": "k"}', 'value must be text, or {"base64": "..."} for bytes'),
         ('{"key": "k", "value": {"base64": "?"}}', "value.base64 is not base64"),
         ('{"key": "k", "value": "v", "ttl": true}', f"ttl is True: {TIMES}"),
+        ('{"key": "k", "value": "v", "ttl": 0}', NO_TTL),
+        ('{"key": "k", "value": "v", "ttl": "0s"}', NO_TTL),
         ('{"key": "k", "value": "v", "ttl": -1}', f"ttl is -1: {TIMES}"),
         ('{"key": "k", "value": "v", "expires_at": "30s"}', f"expires_at is '30s': {INSTANTS}"),
         ('{"key": "k", "value": "v", "expires_at": -1}', f"expires_at is '-1': {INSTANTS}"),
@@ -251,10 +244,7 @@ def test_progress_is_shown_on_a_terminal(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(progress, "REDRAW_INTERVAL", 0)
     given = b'{"key": "a", "value": "v"}\n' * 2
     with redirect_stderr(Terminal()) as shown, progress.ProgressLine("read", len(given)) as line:
-        assert [item.key for item in _EntryReader(io.BytesIO(given), line, 0, "", b"", load_command="").items()] == [
-            "a",
-            "a",
-        ]
+        assert len(list(EntryReader(JsonFile(io.BytesIO(given), None), line, 0, "").items())) == 2
     first, second, end = shown.getvalue().split("\033[K")[:3]
     assert first.startswith("\r1 entry, 50% of 54 bytes read, ")
     assert second.startswith("\r2 entries, 100% of 54 bytes read, ")

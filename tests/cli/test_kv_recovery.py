@@ -1,17 +1,11 @@
-"""`kv delete --prefix` deletes in batches, and `kv load` undoes that from a backup or names a foreign format."""
+"""`kv delete --prefix` deletes in batches, and `kv load` undoes that from a backup."""
 
 from __future__ import annotations
 
 import asyncio
-import csv
 import gzip
-import io
 import json
-import re
-import shutil
 import sqlite3
-import subprocess
-from base64 import b64encode
 from contextlib import closing
 from pathlib import Path
 from unittest.mock import ANY
@@ -27,7 +21,7 @@ from gossip_grpc.core.model.promise import Group, Promise
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.node.server.servicers import data
 from gossip_grpc.node.storage import promises, schema
-from tests.cli.test_bulk import command, load
+from tests.cli.test_bulk import command
 from tests.support.nodes import config
 
 
@@ -116,7 +110,7 @@ async def test_a_backup_needs_a_prefix_and_must_be_intact(node, tmp_path):
         ([], whole, "--prefix"),
         (["--prefix", "a", "--skip", "1"], whole, "--skip"),
         (["--prefix", "a"], whole[:5_000], "is damaged"),
-        (["--prefix", "a"], gzip.compress(whole), "gunzip"),
+        (["--prefix", "a"], gzip.compress(whole), "unpack it"),
     ):
         done = await command(node, "load", "-", *options, given=given)
         assert (done.exit_code, complaint in done.stderr) == (2, True), done.stderr
@@ -132,128 +126,11 @@ async def test_prefix_and_dry_run_apply_to_json_lines_too(node):
     assert await read_all(node) == {"x/2": "v"}
 
 
-def encode(text):
-    return b64encode(text.encode()).decode()
-
-
-VALUES = {"app/name": "shop", "app/port": "80"}
-ETCD = {
-    "header": {"cluster_id": 1, "revision": 3},
-    "kvs": [{"key": encode(key), "version": 1, "value": encode(value)} for key, value in VALUES.items()],
-    "count": 2,
-}
-FOREIGN = {
-    "etcdctl": json.dumps(ETCD),
-    "Consul's HTTP API": json.dumps([{"Key": k, "Value": encode(v), "ModifyIndex": 1} for k, v in VALUES.items()]),
-    "HTTP API": json.dumps([{"Key": k, "Flags": 0, "Value": encode(v)} for k, v in VALUES.items()]),
-    "consul kv import": json.dumps([{"key": key, "value": encode(value)} for key, value in VALUES.items()]),
-    "kv import": "\n".join(json.dumps({"key": key, "value": encode(value)}) for key, value in VALUES.items()),
-    "JSON map": '{"app/name": "shop", "app/port": 80}',
-}
-
-
-@pytest.mark.real
-@pytest.mark.parametrize("name", FOREIGN)
-async def test_a_foreign_format_is_named_with_a_converter_that_works(node, tmp_path, name):
-    refused = await load(node, FOREIGN[name])
-    assert (refused.exit_code, name in refused.stderr) == (0 if "import" in name else 2, True), refused.stderr
-    [converter] = re.findall(r"`([^`]*) \| gossip-grpc kv load -[^`]*`", refused.stderr)
-    options = ["--map"] * ("--map`" in refused.stderr)
-    if not shutil.which("jq"):
-        pytest.skip("jq is missing")
-    (tmp_path / "FILE").write_bytes(FOREIGN[name].encode())
-    converted = await asyncio.to_thread(subprocess.check_output, ["sh", "-c", converter], cwd=tmp_path, timeout=60)
-    assert (await command(node, "load", "-", *options, given=converted)).stderr == ""
-    assert await read_all(node) == VALUES
-
-
-async def test_a_json_map_keeps_the_text_of_its_numbers(node):
-    values = {"id": "1234567890123456789", "price": "1.10", "huge": "1e999", "nested": '{"a": [1.10, "}"]}'}
-    members = "".join(f'"{key}" : {text} ,\r\n' for key, text in values.items())
-    done = await command(node, "load", "-", "--map", given=f' {{{members} "text": "a\\n"}}\n'.encode("utf-16"))
-    assert (done.stderr, await read_all(node)) == ("", {**values, "text": "a\n"})
-    for text, complaint in (b"[]", "one JSON object"), (b'{"a": 1,\n"b" 2}\n', "line 2: invalid"), (b"{ }", ""):
-        done = await command(node, "load", "-", "--map", given=text)
-        assert (complaint in done.stderr, "0 entries written" in done.output) == (True, True), done.output
-
-
-async def test_csv_is_loaded_as_spreadsheets_save_it(node):
-    values = {"id": "007", "price": " 1,10", "text": 'a;"b"\r\n\nc', "empty": ""}
-    for delimiter, header, title, encoding, line_end in (
-        (",", ["key", "value"], "", "utf-8", "\n"),
-        (";", ["Key", "Value", "TTL"], "sep=;\r\n", "utf-8-sig", "\r\n"),
-        ("\t", ["VALUE", "Note", "KEY"], "Flags\t\t\r\n\r\n", "utf-16", "\r\n"),
-        (",", ["key", "value"], "", "utf-8", "\r"),
-    ):
-        file = io.StringIO()
-        writer = csv.DictWriter(file, [name.lower() for name in header], delimiter=delimiter, lineterminator=line_end)
-        writer.writerow({name.lower(): name for name in header})
-        writer.writerows([{}, *({"key": key, "value": value} for key, value in values.items())])
-        await node.kv.put_many(dict.fromkeys(values, "old"))
-        done = await command(node, "load", "-", given=(title + file.getvalue()).encode(encoding))
-        assert (done.exit_code, await read_all(node)) == (0, values), done.output
-        assert ("'note' is ignored" in done.stderr) == ("Note" in header)
-
-
-async def test_an_env_file_is_named_without_a_converter_that_would_garble_it(node):
-    refused = await load(node, '# the shop\nexport SENDER="shop@example.com" # quoted\n')
-    assert (refused.exit_code, "KEY=VALUE" in refused.stderr, "|" in refused.stderr) == (2, True, False)
-
-
-@pytest.mark.real
-async def test_the_conversion_from_etcd_rejects_a_key_that_it_would_garble(node, tmp_path):
-    export = json.dumps({**ETCD, "kvs": [*ETCD["kvs"], {"key": b64encode(b"app/\xff").decode(), "value": encode("v")}]})
-    [converter] = re.findall(r"`([^`]*) \| gossip-grpc kv load -[^`]*`", (await load(node, export)).stderr)
-    if not shutil.which("jq"):
-        pytest.skip("jq is missing")
-    (tmp_path / "FILE").write_bytes(export.encode())
-    done = await asyncio.to_thread(
-        subprocess.run, ["sh", "-c", converter], cwd=tmp_path, timeout=60, capture_output=True
-    )
-    assert (done.returncode, done.stdout, b"not UTF-8" in done.stderr) == (5, b"", True)
-
-
-async def test_the_conversion_from_etcd_says_that_it_drops_leases(node):
-    assert "a key with a lease gets no TTL" in (await load(node, FOREIGN["etcdctl"])).stderr
-
-
 async def test_a_dry_run_shows_when_a_new_key_would_expire(node):
     given = b'{"key": "a", "value": "v", "ttl": "1h"} {"key": "b", "value": "v", "node_bound": true}'
     _, with_ttl, node_bound, _ = (await command(node, "load", "-", "--dry-run", given=given)).stdout.splitlines()
     assert '"v"; expires in ' in with_ttl
     assert node_bound.endswith('"v"; expires with its node')
-
-
-@pytest.mark.parametrize("name", ["JSON map", "kv import"])
-async def test_a_suggested_command_keeps_the_prefix_the_dry_run_and_the_address(node, name):
-    done = await command(node, "load", "-", "--prefix", "app/", "--dry-run", given=FOREIGN[name].encode())
-    assert f"| gossip-grpc kv load - --prefix app/ --dry-run --address {node.client_address}" in done.stderr
-
-
-@pytest.mark.parametrize(
-    ("text", "complaint"),
-    [
-        (json.dumps({f"key{number}": "v" for number in range(999)}, indent=1).encode("utf-16"), "a JSON map"),
-        ("app:\n  name: shop\n", "YAML"),
-        ("name;setting\nkey;value\n", "must name the columns key and value"),
-        ("key,value\nprice,1,10\n", "line 2: the CSV row has a cell without a column"),
-        ("key,value\nprice\n", "line 2: the CSV row has fewer cells"),
-        ('key,value\na,"b\nc,d\n', "invalid CSV"),
-        (b"PK\x03\x04\xff", "save it as CSV"),
-        ('{"service": {"name": "web", "port": 80}}', "Consul service definition"),
-        ('{"kye": "a", "value": "b"}', "line 1: there is no 'kye'"),
-        ('{"key": "a", "value": "b"}\n{"a": "b"}', "line 2: unknown name 'a'"),
-    ],
-    ids=lambda text: ascii(text[:20]),
-)
-async def test_only_a_foreign_file_is_called_foreign(node, text, complaint):
-    assert complaint in (await load(node, text)).stderr
-
-
-@pytest.mark.parametrize("values", [["true", "8080", "test"], [encode("token"), "not base64"], [""]])
-async def test_ordinary_values_are_not_taken_for_base64(node, values):
-    lines = (json.dumps({"key": f"key-{number}", "value": value}) for number, value in enumerate(values))
-    assert (await load(node, *lines)).stderr == ""
 
 
 async def test_the_strict_writes_that_a_voter_only_held_are_named_but_not_restored(node, tmp_path):
@@ -284,7 +161,7 @@ async def test_the_strict_writes_that_a_voter_only_held_are_named_but_not_restor
     assert "damaged" in restore(path, "rescued")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "ascii", "cp1252", "shift_jis", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "ascii", "cp1252", "shift_jis"])
 async def test_a_dump_loads_unchanged_whatever_the_encoding_of_stdout(node, tmp_path, encoding):
     await node.kv.put_many(stored := {"Köln": "5 €", "like UTF-8": "Ã©", "wide": "日本 😀"})
     dump = ["kv", "dump", "--address", node.client_address]

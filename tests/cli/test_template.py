@@ -175,7 +175,7 @@ async def test_a_template_writes_text_for_bytes_and_nothing_for_none(
 
 @pytest.mark.real
 async def test_a_template_and_what_it_includes_may_come_from_any_editor(node: Node, tmp_path: Path) -> None:
-    (tmp_path / "part").write_bytes("ü\r\n".encode("utf-16"))
+    (tmp_path / "part").write_bytes("ü\r\n".encode("utf-8-sig"))
     out = tmp_path / "out"
     assert await rendered(node, "\ufeff{% include 'part' %}{% include 'none' ignore missing %}", out) == (0, "")
     assert out.read_text() == "ü\n"

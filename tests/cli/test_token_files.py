@@ -42,7 +42,7 @@ def test_a_rotation_names_the_older_token_and_the_command_that_revokes_it():
     assert (select_valid(*tokens), run("list --output json").stdout.strip()) == ([], "[]")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig", "utf-16"])
+@pytest.mark.parametrize("encoding", ["utf-8", "utf-8-sig"])
 def test_all_entries_of_a_token_are_removed_and_the_rest_of_the_file_stays(encoding):
     kept = '# Ann, from Zürich\n[[ client ]]\ncertificate = "ann"\nrole = "admin"\n'
     entries = [format_entry(name, "secret", Role.READ, {}) for name in ("web", "alias")]

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import ast
-import io
 import re
-from codecs import BOM_UTF16_BE, BOM_UTF16_LE
 from pathlib import Path
 
 import pytest
@@ -14,15 +12,9 @@ import gossip_grpc
 from gossip_grpc.common import input_files
 from gossip_grpc.errors import ConfigError
 
-TEXT = "a = 1\nb = 'ü ਊĊ'\n\nc = 2"
-"""The bytes of its Gurmukhi and its C with a dot look like newlines in UTF-16."""
+TEXT = "a = 1\nb = 'ü'\n\nc = 2"
 
-ENCODED = {
-    "utf-8": TEXT.encode(),
-    "byte order mark": TEXT.encode("utf-8-sig"),
-    "utf-16-le": BOM_UTF16_LE + TEXT.encode("utf-16-le"),
-    "utf-16-be": BOM_UTF16_BE + TEXT.encode("utf-16-be"),
-}
+ENCODED = {"utf-8": TEXT.encode(), "byte order mark": TEXT.encode("utf-8-sig")}
 encodings = pytest.mark.parametrize("raw", ENCODED.values(), ids=ENCODED)
 
 
@@ -32,21 +24,20 @@ def file(tmp_path: Path) -> Path:
 
 
 @encodings
-def test_the_encoding_is_detected_from_the_first_bytes(file: Path, raw: bytes) -> None:
+def test_a_byte_order_mark_is_no_part_of_the_text(file: Path, raw: bytes) -> None:
     file.write_bytes(raw)
     assert input_files.read_text(file) == TEXT
-    assert input_files.read_toml(file) == {"a": 1, "b": "ü ਊĊ", "c": 2}
-    assert list(input_files.read_lines(io.BytesIO(raw))) == TEXT.splitlines(keepends=True)
+    assert input_files.read_toml(file) == {"a": 1, "b": "ü", "c": 2}
 
 
 @pytest.mark.parametrize("end", ["\r\n", "\r"])
 def test_line_endings_are_normalized(file: Path, end: str) -> None:
-    file.write_bytes(TEXT.replace("\n", end).encode("utf-16"))
+    file.write_bytes(TEXT.replace("\n", end).encode())
     assert input_files.read_text(file) == TEXT
 
 
 @encodings
-def test_appended_text_uses_the_encoding_of_the_file(file: Path, raw: bytes) -> None:
+def test_text_is_appended_without_a_second_byte_order_mark(file: Path, raw: bytes) -> None:
     file.write_bytes(raw)
     input_files.append_text(file, "\nd = 'ö'\n")
     assert input_files.read_text(file) == f"{TEXT}\nd = 'ö'\n"
@@ -61,7 +52,8 @@ def test_a_missing_file_is_created_as_utf_8(file: Path) -> None:
     ("raw", "line"),
     [
         ("\n\nzone = 'Köln'".encode("cp1252"), 3),
-        ("\ufeffa\nü".encode("utf-16-le")[:-1], 2),
+        (b"\xef\xbb\xbfa\n\xfc", 2),
+        ("a = 1".encode("utf-16"), 1),
         ("a = 1".encode("utf-16-le"), 1),
         (b"a\nb\0", 2),
     ],
@@ -70,8 +62,12 @@ def test_invalid_utf_8_is_rejected_with_its_line(file: Path, raw: bytes, line: i
     file.write_bytes(raw)
     with pytest.raises(ConfigError, match=rf"file: is not UTF-8 \(line {line}\); save it as UTF-8"):
         input_files.read_text(file)
-    with pytest.raises(ConfigError, match=f"line {line}: it is not UTF-8"):
-        list(input_files.read_lines(io.BytesIO(raw)))
+
+
+def test_a_file_whose_comments_may_have_any_encoding_still_must_not_be_utf_16(file: Path) -> None:
+    file.write_text("a key", encoding="utf-16")
+    with pytest.raises(ConfigError, match="save it as UTF-8"):
+        input_files.read_text(file, errors="replace")
 
 
 def test_reading_stops_at_the_size_limit(file: Path, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -81,19 +77,6 @@ def test_reading_stops_at_the_size_limit(file: Path, monkeypatch: pytest.MonkeyP
     endless = Path("/dev/zero")
     with pytest.raises(ConfigError, match="/dev/zero: is larger than the maximum of 16 MiB"):
         input_files.read_text(endless)
-
-
-@pytest.mark.parametrize("encoding", ["utf-8", "utf-16"])
-def test_a_line_that_is_too_long_is_rejected_before_the_rest_of_it_is_read(
-    monkeypatch: pytest.MonkeyPatch, encoding: str
-) -> None:
-    monkeypatch.setattr(input_files, "MAX_FILE_BYTES", 10)
-    given = io.BytesIO(("1\n2\n" + "x" * 100).encode(encoding))
-    lines = input_files.read_lines(given)
-    assert (next(lines), next(lines)) == ("1\n", "2\n")
-    with pytest.raises(ConfigError, match="line 3: it is longer than the maximum of 16 MiB"):
-        next(lines)
-    assert given.tell() < 24
 
 
 # Nobody else reads them
@@ -112,7 +95,7 @@ ELSEWHERE = {
     "cli/query.py": "a payload, likewise",
     "cli/disk.py": "the backup that it writes",
     "cli/backup_keys.py": "its copy of a backup",
-    "cli/bulk.py": "entries, read by `input_files.read_lines`",
+    "cli/bulk.py": "entries, read by entry_files.py",
     "cli/template_output.py": "what it has written itself",
     "client/streaming/mirror_cache.py": "the cache file that it has written itself",
     "client/transport/pipeline.py": "streams",

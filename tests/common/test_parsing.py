@@ -11,7 +11,7 @@ import click
 import pytest
 
 from gossip_grpc.cli.base import DURATION, CaseInsensitiveChoice, split_list_option
-from gossip_grpc.cli.bulk import _parse_item
+from gossip_grpc.cli.entry_fields import parse_item
 from gossip_grpc.common import parsing
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.gen.gossip.v1 import kv_pb2
@@ -55,12 +55,12 @@ TIMES: dict[str, Callable[[str, Path], Any]] = {
     **{place: lambda text, path, place=place: setting("gossip_interval", text, place, path) for place in PLACES},
     "services file": check_interval,
     "option": lambda text, _: DURATION.convert(text, None, None),
-    "load": lambda text, _: _parse_item({"key": "a", "value": "", "ttl": text}).ttl,
+    "load": lambda text, _: parse_item({"key": "a", "value": "", "ttl": text}).ttl,
     "request": lambda text, _: request("ttl", text).ToMilliseconds() / 1000,
 }
 SWITCHES: dict[str, Callable[[str, Path], Any]] = {
     **{place: lambda text, path, place=place: setting("insecure", text, place, path) == "on" for place in PLACES},
-    "load": lambda text, _: _parse_item({"key": "a", "value": "", "node_bound": text}).node_bound,
+    "load": lambda text, _: parse_item({"key": "a", "value": "", "node_bound": text}).node_bound,
     "request": lambda text, _: request("node_bound", text),
 }
 CHOICES: dict[str, Callable[[str, Path], Any]] = {

@@ -165,7 +165,7 @@ async def test_a_data_directory_moves_between_systems_even_after_a_crash(locatio
 @pytest.mark.soak
 async def test_a_node_with_a_cluster_key_from_a_settings_file_detects_a_linux_crash(folder: Path) -> None:
     key, settings = folder / "cluster.key", folder / "node.toml"
-    key.write_text(await run(*CLI, "key", "new") + "\r\n", encoding="utf-16")  # as PowerShell redirects
+    key.write_text(await run(*CLI, "key", "new") + "\r\n", encoding="utf-8-sig")  # as Windows PowerShell saves UTF-8
     key.chmod(0o600)
     settings.write_text(f"cluster_key_file = '{native_path(key)}'\r\n", encoding="utf-8-sig")
     seed = await NodeProcess.start("--node-id", "seed", "--cluster-key-file", str(key))

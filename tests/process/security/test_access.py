@@ -516,8 +516,8 @@ async def test_a_token_created_on_the_command_line_authenticates_its_bearer(
         await asyncio.to_thread(use)
 
 
-def test_a_token_is_added_to_an_access_file_in_the_encoding_of_its_editor(file: Path) -> None:
-    file.write_text("# Köln\r\n" + file.read_text(), encoding="utf-16")
+def test_a_token_is_added_to_an_access_file_with_a_byte_order_mark(file: Path) -> None:
+    file.write_text("# Köln\r\n" + file.read_text(), encoding="utf-8-sig")
     done = CliRunner().invoke(root, ["token", "new", "--role", "read", "--access-file", str(file)])
     rights = AccessFile(str(file)).load()
     assert None not in (rights.find_rights(done.stdout.strip(), ()), rights.find_rights(TOKENS[Role.ADMIN], ()))

@@ -517,11 +517,11 @@ async def test_new_certificates_are_reloaded_and_invalid_ones_are_not(
     "saved",
     [
         lambda text: text.encode("utf-8-sig"),
-        lambda text: text.replace("\n", "\r\n").encode("utf-16"),
+        lambda text: text.replace("\n", "\r\n").encode(),
         lambda text: text.replace("-----\n-----", "----------").rstrip().encode(),
         lambda text: ("Köln\n" + text).encode("cp1252"),
     ],
-    ids=["byte order mark", "utf-16", "joined without a newline", "comment"],
+    ids=["byte order mark", "CRLF", "joined without a newline", "comment"],
 )
 def test_certificates_load_whichever_editor_saved_them(office: Office, saved: Callable[[str], bytes]) -> None:
     ann, bob = office.issue("ann"), office.issue("bob")

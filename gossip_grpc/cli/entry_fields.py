@@ -1,0 +1,121 @@
+"""Converts the fields of one entry of an imported file to an item for `put_many`."""
+
+from __future__ import annotations
+
+import binascii
+import time
+from base64 import b64decode
+from collections.abc import Callable
+from typing import TYPE_CHECKING, Any
+
+from gossip_grpc.common import parsing
+
+if TYPE_CHECKING:
+    from gossip_grpc.client import Item
+
+FIELDS = ("key", "value", "ttl", "expires_at", "node_bound")
+
+_IGNORED_FIELDS = {"clock", "dot", "written_by", "written_at"}
+"""The other fields of `kv get` and `kv list`, whose output can be loaded too."""
+
+_CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
+
+
+def convert_consul_entry(found: object) -> dict[str, Any]:
+    """Convert an entry of `consul kv export`. Consul records no type, so a value that is valid UTF-8 becomes text.
+
+    Raises:
+        ValueError: the entry is invalid.
+    """
+    if not isinstance(found, dict):
+        raise ValueError('it must be an object such as {"key": "a", "flags": 0, "value": "Yg=="}')
+    for name in sorted(found.keys() - _CONSUL_FIELDS):
+        raise ValueError(f"{name[:80]!r} is not a field of `consul kv export`, which has key, flags and value")
+    encoded = "" if found.get("value") is None else found["value"]
+    try:
+        value: object = b64decode(encoded, validate=True).decode()
+    except UnicodeDecodeError:
+        value = {"base64": encoded}
+    except (ValueError, TypeError):
+        raise ValueError("value is not base64, as --format consul requires") from None
+    return {"key": found.get("key"), "value": value}
+
+
+def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None) -> Item | None:
+    """Convert a JSON object to an entry; None if it has expired, because writing it would remove a renewed key.
+
+    Args:
+        warn: receives a field name and the reason why its value is suspicious.
+
+    Raises:
+        ValueError: the entry is invalid.
+    """
+    from gossip_grpc.client import Item  # noqa: PLC0415 - heavy; see base.py
+
+    if not isinstance(found, dict):
+        raise ValueError('it must be an object such as {"key": "a", "value": "b"}')
+    if "ephemeral" in found:  # stored dumps may have this name
+        found.setdefault("node_bound", found.pop("ephemeral"))
+    if "flags" in found:
+        raise ValueError("flags is a field of Consul's export, whose values are base64; add --format consul")
+    for name in sorted(found.keys() - {*FIELDS, *_IGNORED_FIELDS}):
+        raise ValueError(parsing.unknown_name_message(name, FIELDS))
+    if not isinstance(key := found.get("key"), str):
+        raise ValueError("key must be text")
+    bound = found.get("node_bound", False)
+    if not isinstance(bound, bool):
+        word = parsing.match_choice(str(bound), ("off", "on"))
+        if word is None:
+            raise ValueError("node_bound must be true or false")
+        bound = word == "on"
+    ttl = _parse_ttl(found.get("ttl"), warn)
+    value = _parse_value(found.get("value"))
+    if found.get("expires_at") is not None:
+        if ttl:
+            raise ValueError("ttl and expires_at cannot be used together")
+        at = _parse_seconds(
+            "expires_at",
+            str(found["expires_at"]),
+            parsing.parse_timestamp,
+            f"{parsing.TIMESTAMP_SYNTAX}; use ttl for a relative time",
+        )
+        if at < parsing.MIN_LIKELY_TIMESTAMP:
+            warn("expires_at", f"is {at:g}, a Unix time in the past, so the entry is skipped. Did you mean ttl?")
+        return Item(key, value, left, bound) if (left := at - time.time()) > 0 else None
+    return Item(key, value, ttl, bound)
+
+
+def _parse_ttl(given: Any, warn: Callable[[str, str], None]) -> float | None:
+    if given in (None, ""):
+        return None
+    if not (ttl := _parse_seconds("ttl", given, parsing.parse_duration, parsing.DURATION_SYNTAX)):
+        raise ValueError("ttl is 0; give a positive duration, or omit it for a key that never expires")
+    if isinstance(given, str):
+        warn("ttl", parsing.duration_warning(given))
+    return ttl
+
+
+def _parse_seconds(name: str, given: Any, read: Callable[[str], float], allowed: str) -> float:
+    """Parse a duration or timestamp field into seconds."""
+    why = ""
+    if isinstance(given, str | int | float) and not isinstance(given, bool):
+        try:
+            found = read(given) if isinstance(given, str) else float(given)
+            if 0 <= found < float("inf"):
+                return found
+        except ValueError as error:
+            why = str(error)
+    from gossip_grpc.process.config.rules import format_value  # noqa: PLC0415 - would slow down every kv command
+
+    raise ValueError(f"{name} is {format_value(given)}: {why or f'expected {allowed}'}")
+
+
+def _parse_value(given: Any) -> str | bytes:
+    if isinstance(given, str):
+        return given
+    if isinstance(given, dict) and given.keys() == {"base64"} and isinstance(given["base64"], str):
+        try:
+            return b64decode(given["base64"], validate=True)
+        except binascii.Error:
+            raise ValueError("value.base64 is not base64") from None
+    raise ValueError('value must be text, or {"base64": "..."} for bytes')
