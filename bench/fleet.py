@@ -27,7 +27,7 @@ _NOT_STARTED = 3
 
 def run_fleet(system: str, *flags: str) -> dict[str, float]:
     """gossip-grpc has the production settings. The name of an engine stands for the defaults with that engine."""
-    settings = production.read_settings(has_tls="-tls" in flags)
+    settings = production.read_settings()
     if system in servers.ENGINES:
         system, settings = "gossip-grpc", {"client_engine": system}
     server = programs.server("etcd") if system == "etcd" else Path(sys.executable).with_name("gossip-grpc")

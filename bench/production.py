@@ -9,10 +9,10 @@ import yaml
 _VALUES = Path(__file__).parents[1] / "deploy/helm/gossip-grpc/values-production.yaml"
 
 
-def read_settings(*, has_tls: bool) -> dict[str, object]:
+def read_settings() -> dict[str, object]:
     """Return the settings by name. Tokens are not among them."""
     settings: dict[str, object] = yaml.safe_load(_VALUES.read_text(encoding="utf-8"))["settings"]
-    return {name: value for name, value in settings.items() if has_tls or name != "http_tls"}
+    return settings
 
 
 def format_variables(settings: dict[str, object]) -> dict[str, str]:

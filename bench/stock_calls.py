@@ -31,7 +31,7 @@ SETTINGS: dict[str, dict[str, object]] = {
     "grpcio": {},
     "16 acceptors": {"client_acceptors": 16},
     NGHTTP2: {"client_engine": NGHTTP2},
-    PRODUCTION: production.read_settings(has_tls=False),
+    PRODUCTION: production.read_settings(),
 }
 
 KEYS = 50

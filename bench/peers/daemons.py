@@ -34,7 +34,7 @@ class DaemonMember(Member):
         socket = f"unix:{self._directory.name}/client"
         self._client = AsyncClient(socket, timeout=WAIT_TIMEOUT)
         flags = [f"--node-id={self.name}", f"--peer-listen={self.address}", f"--client-listen={socket}"]
-        flags += [f"--join={seed}" for seed in seeds]
+        flags += ["--insecure", *(f"--join={seed}" for seed in seeds)]
         environ = {name: value for name, value in os.environ.items() if not name.startswith("GOSSIP_")}
         return await asyncio.create_subprocess_exec(
             *command, *flags, env=environ, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT

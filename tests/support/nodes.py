@@ -28,6 +28,11 @@ T = TypeVar("T")
 def config(node_id: str = "a", *join: Node, **settings: Any) -> Config:
     """The settings of a node on free ports that joins others."""
     fixed = dict.fromkeys(("peer_listen", "client_listen", "http_listen"), "127.0.0.1:0")
+    restricts_clients = settings.keys() & {"access_file", "client_tls_ca"} or "unix:" in settings.get(
+        "client_listen", ""
+    )
+    if restricts_clients and not settings.keys() & {"cluster_key_file", "peer_tls_cert"}:
+        fixed["insecure"] = "on"  # nodes on virtual time have no TLS
     return Config(**{"node_id": node_id, "join": tuple(node.peer_address for node in join), **fixed, **settings})
 
 

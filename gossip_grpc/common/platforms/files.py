@@ -5,7 +5,8 @@ from __future__ import annotations
 import os
 import sys
 import tempfile
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
@@ -22,14 +23,17 @@ def open_descriptor(path: str | Path, flags: int, mode: int) -> int:
     return os.open(path, flags, mode)
 
 
-def create_temporary_directory() -> tempfile.TemporaryDirectory[str]:
-    """Return a private directory for small files. A container with a read-only root may have only shared memory."""
-    try:
-        return tempfile.TemporaryDirectory()
-    except OSError:
-        if sys.platform != "linux":
-            raise
-        return tempfile.TemporaryDirectory(dir="/dev/shm")
+@contextmanager
+def create_temporary_file(contents: bytes) -> Iterator[Path]:
+    """Give some bytes a path. On Linux they stay in memory, because a container may have no writable directory."""
+    with ExitStack() as stack:
+        if sys.platform == "linux" and hasattr(os, "memfd_create"):  # builds for old versions of glibc lack it
+            stack.callback(os.close, descriptor := os.memfd_create("gossip-grpc"))
+            path = Path(f"/proc/self/fd/{descriptor}")
+        else:
+            path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "file")
+        path.write_bytes(contents)
+        yield path
 
 
 def sync_descriptor(descriptor: int) -> None:

@@ -54,17 +54,18 @@ class HttpPort:
 
     Raises:
         NotNowError: the address cannot be bound.
-        ConfigError: `http_tls` is set, and the certificate cannot be loaded.
+        ConfigError: the certificate cannot be loaded.
     """
 
     def __init__(
         self, config: Config, certificates: Certificates, background: TaskSupervisor, health: Callable[[], Health]
     ) -> None:
-        address, self._tls_mode, start_tls = config.http_listen, config.http_tls, None
-        if self._tls_mode != "off" and (credentials := certificates.clients or certificates.peers):
+        address, start_tls = config.http_listen, None
+        self._requires_tls = certificates.http is not None
+        if certificates.http is not None:
             from gossip_grpc.process.security.tls_sessions import TlsSessions  # noqa: PLC0415  slow to import
 
-            start_tls = TlsSessions(credentials).start_session
+            start_tls = TlsSessions(certificates.http).start_session
         self._health = health
         self._background = background
         bound = _bind_socket(address)
@@ -131,7 +132,7 @@ class HttpPort:
 
     async def _route_request(self, exchange: HttpExchange) -> None:
         if exchange.path not in self._routes and self._lacks_tls(exchange):
-            advice = "this port serves only health checks and metrics without TLS; use https:// instead of http://"
+            advice = "without TLS, other machines get only health checks and metrics; use https:// instead of http://"
             await send_error(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
             return
         if self._origins:
@@ -155,10 +156,8 @@ class HttpPort:
             await route(exchange)
 
     def _lacks_tls(self, exchange: HttpExchange) -> bool:
-        """Whether a request came without the TLS that `http_tls` requires of its client."""
-        if self._tls_mode == "off" or exchange.is_encrypted:
-            return False
-        return self._tls_mode == "on" or not _is_loopback(exchange.peer)
+        """Whether a request has crossed the network in plaintext, although the node has TLS."""
+        return self._requires_tls and not exchange.is_encrypted and not _is_loopback(exchange.peer)
 
     async def _handle_cors(self, exchange: HttpExchange) -> bool:
         """Add CORS headers for an allowed origin. Respond to a preflight request, and return whether it was one."""

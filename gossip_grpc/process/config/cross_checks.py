@@ -58,12 +58,7 @@ def complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> 
     problems += _port_conflicts(values, source)
     problems += filter(None, (_security_problem(listener, values, source) for listener in TLS_SETTINGS))
     problems += filter(None, (_plain_port_problem(name, values, source) for name in ("http_listen", "dns_listen")))
-    certificates = ("cluster_key_file", "client_tls_cert", "peer_tls_cert")
-    if values.get("http_tls", "off") != "off" and not any(values.get(name, True) for name in certificates):
-        problems.append(
-            f"http_tls ({source('http_tls')}): got {format_value(values['http_tls'])}, but the node has no "
-            f"certificate; {_how_to_set('cluster_key_file')}, or set client_tls_cert"
-        )
+    problems += _open_peer_port_problems(values, source)
     size = Tags.size(values.get("tags", {}))
     if size > (most := Limits().max_tags_bytes):
         problems.append(
@@ -128,6 +123,22 @@ def _exposure_problem(name: str, values: Mapping[str, Any], source: Callable[[st
         "listen on 127.0.0.1, start all nodes with --cluster-key-file cluster.key (create it with: gossip-grpc key "
         "new > cluster.key), or use --insecure on a trusted network"
     )
+
+
+def _open_peer_port_problems(values: Mapping[str, Any], source: Callable[[str], str]) -> Iterable[str]:
+    """Yield a problem if clients are restricted, but any local process could join the cluster and get all data."""
+    listen = values.get("peer_listen")
+    is_secured = any(values.get(name, True) for name in ("cluster_key_file", "peer_tls_cert"))
+    if is_secured or values.get("insecure") != "off" or not (listen and addresses.parse(listen).is_loopback):
+        return  # `_exposure_problem` reports an open port on any other address
+    guards = [name for name in ("access_file", "client_tls_ca") if values.get(name)]
+    guards += ["client_listen"] * addresses.is_socket(values.get("client_listen", ""))
+    for name in guards[:1]:
+        yield (
+            f"{name} ({source(name)}): {format_value(values[name])} restricts the clients, but any local process can "
+            "read and write all data through the peer port, which has no TLS; start all nodes with --cluster-key-file "
+            "cluster.key (create it with: gossip-grpc key new > cluster.key), or use --insecure"
+        )
 
 
 def _plain_port_problem(name: str, values: Mapping[str, Any], source: Callable[[str], str]) -> str:

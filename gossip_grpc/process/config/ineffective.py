@@ -1,4 +1,4 @@
-"""Finds what looks like a setting and has no effect. These are warnings, because such a node has always started."""
+"""Finds what looks like a setting and has no effect."""
 
 from __future__ import annotations
 
@@ -11,12 +11,10 @@ from gossip_grpc.process.config.rules import format_value
 _Values = Mapping[str, Any]
 
 _REQUIREMENTS: Mapping[str, tuple[str, Callable[[_Values], object]]] = {
-    "http_tls": ("without http_listen", lambda values: values["http_listen"]),
     "http_origins": ("without http_listen", lambda values: values["http_listen"]),
     "dns_domain": ("without dns_listen", lambda values: values["dns_listen"]),
     "history_max_bytes": ("without history_prefixes", lambda values: values["history_prefixes"]),
     "history_retention": ("without history_prefixes", lambda values: values["history_prefixes"]),
-    "stay_retired": ("without data_dir", lambda values: values["data_dir"]),
     "bootstrap_alone": ("without join", lambda values: values["join"]),
     "client_acceptors": ("with client_engine nghttp2", lambda values: values["client_engine"] == "grpcio"),
     "client_tls": (
@@ -48,15 +46,25 @@ def list_unmet_requirements(values: _Values, changed: Mapping[str, str]) -> Iter
 
 
 def list_misplaced_settings(tags: Mapping[str, object], source: str, values: _Values) -> Iterator[str]:
-    """Yield a warning for each tag that is named like a setting, unless the setting has the same value."""
-    is_file = source.startswith("file ")
+    """Yield a problem for each tag below `[tags]` that is named like a setting, unless that has the same value."""
+    for tag, name in _match_settings(tags, values):
+        yield (
+            f"tags ({source}): {format_value(tag)} is below [tags], so it does not set {name}; move the line above "
+            "[tags]. If it is meant as a tag, rename it, or write the tags on one line: tags = { NAME = 'VALUE' }"
+        )
+
+
+def list_suspicious_tags(tags: Mapping[str, object], source: str, values: _Values) -> Iterator[str]:
+    """Yield a warning for each explicit tag that is named like a setting. A plain word, such as `cluster`, is fine."""
+    for tag, name in _match_settings(tags, values):
+        if "_" in tag:
+            yield f"tags ({source}): {format_value(tag)} is a tag, and does not set {name}; set {name} itself"
+
+
+def _match_settings(tags: Mapping[str, object], values: _Values) -> Iterator[tuple[str, str]]:
     for tag, value in tags.items():
-        word = str(tag).lower()
-        name = _find_setting(word.removeprefix("gossip_"), values)
-        # Only a file makes a tag by accident. Elsewhere, a plain word such as `cluster` is meant as one.
-        if name and values[name] != value and (is_file or "_" in word):
-            advice = "move the line above [tags]" if is_file else f"set {name} itself"
-            yield f"tags ({source}): {format_value(tag)} is a tag here, and does not set {name}; to set it, {advice}"
+        if (name := _find_setting(tag.lower().removeprefix("gossip_"), values)) and values[name] != value:
+            yield tag, name
 
 
 def list_ignored_variables(environ: Mapping[str, str], values: _Values) -> Iterator[str]:

@@ -54,6 +54,9 @@ HANDLER_VARIABLES = (
 )
 """Environment variables that the commands of handlers and responders receive. Such a command may start a node."""
 
+_TAGS_HEADER = re.compile(r"""^[ \t]*\[[ \t]*["']?tags["']?[ \t]*\]""", re.MULTILINE)
+"""TOML makes every later line a tag, also a setting that was appended to the file."""
+
 _SERVICE_LINK = re.compile(
     r"""GOSSIP_(.+_)?(
         SERVICE_(HOST|PORT(_\w+)?)=.*                # Kubernetes: of each Service in the namespace
@@ -145,8 +148,6 @@ class _GivenValues:
         except ValueError as error:
             self._problems.append(_invalid_value_message(name, source, given, str(error)))
             self.invalid.add(name)
-            if name == "tags" and isinstance(given, Mapping):  # such as `join = [...]` below [tags]
-                self._problems += ineffective.list_misplaced_settings(given, source, self.values)
             return
         self.values[name], self.sources[name] = value, source
         if name == "tags":
@@ -166,7 +167,7 @@ class _GivenValues:
     def list_ineffective(self, environ: Mapping[str, str]) -> Iterable[str]:
         """Yield a warning for everything that looks like a setting, and has no effect."""
         for source, tags in self._tags.items():
-            yield from ineffective.list_misplaced_settings(tags, source, self.values)
+            yield from ineffective.list_suspicious_tags(tags, source, self.values)
         changed = {  # a deployment tool sets its defaults without knowing the other settings
             name: self.sources[name]
             for name, default in defaults().items()
@@ -198,7 +199,7 @@ def load(
         ConfigError: the configuration is invalid. The message has one line for each problem.
     """
     path = parsing.unquote(str(file) if file is not None else environ.get("GOSSIP_CONFIG", ""))
-    table, problems = _read_file(path)
+    table, below_tags, problems = _read_file(path)
     readable = not problems
     collected = _GivenValues(problems)
     values, sources, set_value = collected.values, collected.sources, collected.set_value
@@ -230,6 +231,7 @@ def load(
     suspicious = [*collected.suspicious, *_replace_missing_engine(values, sources)]
     for name, value in (arguments or {}).items():
         set_value(name, "argument", value, SETTINGS[name].rule.check)
+    problems += ineffective.list_misplaced_settings(below_tags, f"file {path}", values)
     if readable:
         valid = {name: value for name, value in values.items() if name not in collected.invalid}
         problems += complete_and_check(valid, lambda name: sources[name])
@@ -261,12 +263,14 @@ def _replace_missing_engine(values: dict[str, Any], sources: dict[str, str]) -> 
     return [f"client_engine ({source}): the extra nghttp2 is missing, so the node uses grpcio"]
 
 
-def _read_file(path: str) -> tuple[dict[str, Any], list[str]]:
-    """Return the settings in a TOML file (none for an empty path), and the problem if it cannot be read."""
+def _read_file(path: str) -> tuple[dict[str, Any], dict[str, Any], list[str]]:
+    """Return a TOML file's settings (none for an empty path), its lines below `[tags]`, and why it is unreadable."""
     try:
-        return input_files.read_toml(expand_home(path)) if path else {}, []
+        text = input_files.read_text(path := expand_home(path)) if path else ""
+        table = input_files.parse_toml(path, text)
     except (ConfigError, ValueError) as error:
-        return {}, [str(error)]
+        return {}, {}, [str(error)]
+    return table, table.get("tags", {}) if _TAGS_HEADER.search(text) else {}, []
 
 
 def _raise_problems(problems: list[str]) -> None:

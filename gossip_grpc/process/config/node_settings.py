@@ -33,7 +33,6 @@ from gossip_grpc.process.config.rules import (
 LogFormat = Literal["auto", "json", "console"]
 Profile = Literal["lan", "wan", "local"]
 ClientEngine = Literal["grpcio", "nghttp2"]
-HttpTls = Literal["off", "on", "except-loopback"]
 Switch = Literal["off", "on"]
 BootstrapRule = Literal["off", "on", "if-resolved"]
 ClockKind = Literal["hybrid", "logical"]
@@ -195,14 +194,6 @@ class NodeSettings:
         flag="--http-listen",
         default="off",
     )
-    http_tls: HttpTls = _setting(  # noqa: RUF009 - it makes the field
-        "off",
-        rule=Choice(words=get_args(HttpTls)),
-        help="Whether the JSON API and the web UI require TLS, with the certificate of the client port. Health checks "
-        "and metrics remain available without TLS. `except-loopback` also serves plain HTTP to the node's own machine.",
-        trade_off="With off, tokens cross the network in plaintext. With on, a browser must trust the certificate.",
-        flag="--http-tls",
-    )
     http_origins: str = _setting(
         "",
         rule=TextRule(
@@ -301,7 +292,8 @@ class NodeSettings:
     insecure: Switch = _setting(  # noqa: RUF009 - returns a dataclass field
         "off",
         rule=Choice(words=get_args(Switch)),
-        help="Allow listening on non-loopback addresses without TLS.",
+        help="Allow ports without TLS on non-loopback addresses, and a peer port without TLS "
+        "beside a secured client port.",
         trade_off="Anyone who can reach a port can read and write all data, and stop the node.",
         flag="--insecure",
     )

@@ -125,12 +125,8 @@ class AccessList:
         self._anyone = anyone
         self._warnings = warnings
 
-    def list_warnings(self, path: str, *, sees_certificates: bool, issuers: Iterable[str] = ()) -> list[str]:
-        """Return the file's warnings at a node that requests client certificates, or at one that does not.
-
-        Args:
-            issuers: the names of the trusted certificates that can issue others.
-        """
+    def list_warnings(self, path: str, *, sees_certificates: bool) -> list[str]:
+        """Return the file's warnings at a node that requests client certificates, or at one that does not."""
         found = list(self._warnings[:MAX_WARNINGS])
         if len(self._warnings) > MAX_WARNINGS:
             found.append(f"{len(self._warnings) - MAX_WARNINGS} more warnings are left out")
@@ -139,13 +135,17 @@ class AccessList:
                 f"the entries with a certificate, such as {next(iter(self._certificates))!r}, have no effect, because "
                 "the node requests no client certificates; set client_tls_ca, or use tokens"
             )
-        # No rejection, because the owner of a home-made CA may also be a client.
-        if name := next((each for each in issuers if _normalize_name(each) in self._certificates), ""):
-            found.append(
-                f"the certificate of {name!r} is in client_tls_ca without CA:FALSE, so that client may be able to "
-                "issue itself the certificate of any other; create it again with basicConstraints=CA:FALSE"
-            )
         return [f"{path}: {warning}" for warning in found]
+
+    def reject_issuers(self, names: Iterable[str]) -> None:
+        """Raise ConfigError if a client's own certificate is among these trusted ones, which can issue others."""
+        for name in names:
+            if _normalize_name(name) in self._certificates:
+                raise ConfigError(
+                    f"the certificate of the client {name!r} is in client_tls_ca without CA:FALSE, so that client can "
+                    "issue itself the certificate of any other; create it again with: openssl req -x509 -addext "
+                    "basicConstraints=critical,CA:FALSE ..."
+                )
 
     def find_rights(self, token: str, names: Iterable[str]) -> Rights | None:
         """Return a client's permissions; None if the client is unknown.

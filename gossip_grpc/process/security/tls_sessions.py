@@ -12,13 +12,12 @@ import secrets
 import ssl
 import sys
 from datetime import UTC, datetime
-from pathlib import Path
 from typing import Any
 from weakref import WeakKeyDictionary
 
 from cryptography.hazmat.primitives import serialization
 
-from gossip_grpc.common.platforms.files import create_temporary_directory
+from gossip_grpc.common.platforms.files import create_temporary_file
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.process.security.client_certificates import Certificate, is_accepted_by_grpcio
 from gossip_grpc.process.security.sources import Credentials, ReloadingCredentials
@@ -68,7 +67,7 @@ class TlsSessions:
             )
             _load_certificate(context, credentials)
         except OSError as error:
-            setting = "client_engine" if self._is_grpc else "http_tls"
+            setting = "client_engine" if self._is_grpc else "http_listen"
             raise ConfigError(f"{setting}: cannot load the certificate: {error}") from None
         current = [pair for pair in self._contexts if pair[0] is self._watched.current]
         self._contexts = [*current, (credentials, context)]
@@ -199,6 +198,5 @@ def _load_certificate(context: ssl.SSLContext, credentials: Credentials) -> None
     key = serialization.load_pem_private_key(credentials.key, password=None).private_bytes(
         serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.BestAvailableEncryption(password)
     )
-    with create_temporary_directory() as directory:
-        (file := Path(directory, "node.pem")).write_bytes(credentials.certificate + b"\n" + key)
+    with create_temporary_file(credentials.certificate + b"\n" + key) as file:
         context.load_cert_chain(file, password=password)

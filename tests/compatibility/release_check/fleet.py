@@ -38,7 +38,7 @@ def main() -> str | None:
         "-phases=flags,deploy,killed,hung",
         *sys.argv[1:],
     ]
-    environment = os.environ | production.format_variables(production.read_settings(has_tls=True))
+    environment = os.environ | production.format_variables(production.read_settings())
     with tempfile.TemporaryDirectory() as folder:
         done = subprocess.run(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, timeout=900, check=False

@@ -8,14 +8,16 @@ import os
 import re
 import ssl
 import sys
+import tempfile
 from collections.abc import AsyncIterator
 from functools import partial
 from pathlib import Path
 
 import pytest
 
-from gossip_grpc import AsyncClient, ClusterKeyFile, ConfigError, Node
+from gossip_grpc import AsyncClient, ClusterKeyFile, Node
 from gossip_grpc.node.web import http, port
+from gossip_grpc.process.security.access import Role, format_entry
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.node.web.test_calls import KV, call, run
 from tests.node.web.test_http import ask
@@ -35,7 +37,7 @@ def key_file(tmp_path: Path) -> Path:
 
 @pytest.fixture
 async def secured(key_file: Path, quick_looks: None) -> AsyncIterator[Node]:  # noqa: F811
-    async with Node(config(cluster_key_file=str(key_file), http_tls="on")) as node:
+    async with Node(config(cluster_key_file=str(key_file))) as node:
         await node.wait_ready()
         yield node
 
@@ -86,7 +88,7 @@ async def test_the_manuals_grpcurl_and_curl_commands_work_with_its_token(key_fil
     path = os.pathsep.join([str(Path(grpcurl).parent), str(Path(sys.executable).parent), os.environ["PATH"]])
     shell = partial(run, "env", f"PATH={path}", "no_proxy=*", "sh", "-ec", cwd=key_file.parent)
     await shell(re.findall(r"^\$ (gossip-grpc token new .*)", page, re.MULTILINE)[0])
-    settings = config(cluster_key_file=str(key_file), access_file=str(key_file.with_name("access.toml")), http_tls="on")
+    settings = config(cluster_key_file=str(key_file), access_file=str(key_file.with_name("access.toml")))
     async with Node(settings) as node:
         await node.wait_ready()
         script = page.partition("### grpcurl and curl with a token")[2].split("```")[1].removeprefix("console")
@@ -100,24 +102,26 @@ async def test_the_manuals_grpcurl_and_curl_commands_work_with_its_token(key_fil
 
 
 @pytest.mark.real
-async def test_without_tls_only_probes_and_metrics_are_served(secured: Node, key_file: Path) -> None:
-    for path in ("/livez", "/startupz", "/readyz", "/metrics"):
-        assert (await ask(secured.http_address, path)).status == 200
-    put = await call(secured, f"{KV}/Put", {"key": "k", "value": {"text": "v"}}, authorization=token_of(key_file))
-    for response in (put, await ask(secured.http_address, "/"), await ask(secured.http_address, "/sd/prometheus")):
-        assert (response.status, "use https://" in response.text) == (403, True)
-    assert await secured.kv.get("k", default=None) is None
-
-
-@pytest.mark.real
-async def test_except_loopback_serves_plain_http_only_to_this_machine(
-    key_file: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async with Node(config(cluster_key_file=str(key_file), http_tls="except-loopback", http_listen="[::]:0")) as node:
-        address = f"127.0.0.1:{node.http_address.rpartition(':')[2]}"
-        assert (await ask(address, "/")).status == 200
-        monkeypatch.setattr(port.addresses, "join", lambda _, number: f"[::ffff:10.0.0.127]:{number}")  # the client's
-        assert (await ask(address, "/")).status == 403
+@pytest.mark.parametrize("kind", ["key", "key-and-socket", "key-and-insecure"])
+async def test_without_tls_other_machines_get_only_probes_and_metrics(kind, key_file, monkeypatch) -> None:
+    (access := key_file.with_name("access.toml")).write_text(format_entry("admin", "secret", Role.ADMIN, {}))
+    with tempfile.TemporaryDirectory() as folder:  # a socket needs a short path
+        settings = {"key-and-socket": {"client_listen": f"unix:{folder}/a"}, "key-and-insecure": {"insecure": "on"}}
+        async with Node(
+            config(cluster_key_file=str(key_file), access_file=str(access), **settings.get(kind, {}))
+        ) as node:
+            address = node.http_address
+            put = partial(call, node, f"{KV}/Put", authorization="Bearer secret")
+            assert (await put({"key": "local", "value": {"text": "v"}})).status == 200
+            monkeypatch.setattr(
+                port.addresses, "join", lambda _, number: f"[::ffff:10.0.0.127]:{number}"
+            )  # the client's
+            for path in ("/livez", "/startupz", "/readyz", "/metrics"):
+                assert (await ask(address, path)).status == 200
+            remote = await put({"key": "remote", "value": {"text": "v"}})
+            for response in (remote, await ask(address, "/"), await ask(address, "/sd/prometheus")):
+                assert (response.status, "use https://" in response.text) == (403, True)
+            assert await node.kv.get("remote", default=None) is None
 
 
 @pytest.mark.real
@@ -160,8 +164,3 @@ async def test_a_stalled_or_invalid_handshake_is_closed(
     assert b"HTTP" not in await asyncio.wait_for(reader.read(), DEADLINE)
     writer.close()
     assert not any(failure.count for failure in (await secured.status()).failures.values())
-
-
-def test_tls_needs_a_certificate() -> None:
-    with pytest.raises(ConfigError, match=r"http_tls .* the node has no certificate"):
-        config(http_tls="on")

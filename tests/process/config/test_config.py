@@ -106,8 +106,6 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "peer_listen": ("[::1]:0", "[::1]:0"),
     "client_listen": ("localhost:7", "localhost:7"),
     "http_listen": ("localhost:8", "localhost:8"),
-    "http_tls": ("except-loopback", "except-loopback"),
-    "stay_retired": ("on", "on"),
     "http_origins": ("https://a.example,http://[::1]:80", "https://a.example,http://[::1]:80"),
     "dns_listen": ("localhost:9", "localhost:9"),
     "dns_domain": ("gossip.internal", "gossip.internal"),
@@ -116,6 +114,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "join": ("a:1, [::1]:2,a:1,", ("a:1", "[::1]:2")),
     "cluster_key_file": ("/etc/cluster.key", "/etc/cluster.key"),
     "client_tls": ("off", "off"),
+    "stay_retired": ("on", "on"),
     "access_file": ("/etc/access.toml", "/etc/access.toml"),
     "services_file": ("/etc/services.toml", "/etc/services.toml"),
     "insecure": ("on", "on"),
@@ -164,7 +163,8 @@ EXAMPLES: dict[str, tuple[str, object]] = {
 def together(name: str) -> dict[str, str]:
     """Examples of a setting and of those without which it is refused."""
     group = next((group for group in TLS_SETTINGS.values() if name in group), (name,))
-    return {each: EXAMPLES[each][0] for each in ((name, "cluster_key_file") if name == "http_tls" else group)}
+    peer_tls = ("cluster_key_file",) if group[0] in ("access_file", "client_tls_cert") else ()
+    return {each: EXAMPLES[each][0] for each in (*group, *peer_tls)}
 
 
 @pytest.mark.parametrize("name", SETTINGS)
@@ -221,7 +221,7 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
     flags = {name for name, setting in SETTINGS.items() if setting.flag}
     assert " ".join(sorted(flags)) == (
         "access_file advertise advertise_client client_listen client_tls client_tls_ca client_tls_cert client_tls_key "
-        "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen http_tls "
+        "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen "
         "initial_voters insecure join log_format log_level "
         "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile reap_after selector "
         "services_file strategy strict_conditions tags tombstone_retention voter zone"
@@ -269,6 +269,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("dns_domain", "10.0.0.1", "such as gossip.internal"),
     ("dns_domain", "a" * 240, "such as gossip.internal"),
     ("client_listen", "256.1.1.1:1", "not an IPv4 address"),
+    ("stay_retired", "maybe", "one of off, on"),
     ("client_listen", "unix:run/a.sock", "must be absolute"),
     ("client_listen", "unix:/run/", "must be absolute"),
     ("client_listen", f"unix:/{'a' * 107}", "the maximum is 107"),
@@ -289,8 +290,6 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("insecure", "maybe", "one of off, on"),
     ("client_tls", "maybe", "one of off, on"),
     ("client_engine", "h2", "one of grpcio, nghttp2"),
-    ("http_tls", "maybe", "one of off, on, except-loopback"),
-    ("stay_retired", "maybe", "one of off, on"),
     *((name, "$DIR/x", "this would be a relative path under") for name in FILES),
     ("peer_tls_name", "a b", "empty, or a DNS name"),
     ("strategy", "gossip", "one of push, pull, push-pull"),
@@ -673,7 +672,7 @@ def test_certificates_secure_the_listener_that_they_are_for_and_no_other() -> No
 
 
 def test_a_unix_socket_needs_no_certificates_and_rejects_them() -> None:
-    loaded({"client_listen": "unix:/run/a.sock"})
+    loaded({"client_listen": "unix:/run/a.sock", "insecure": "on"})
     [line] = problems({**together("client_tls_cert"), "client_listen": "unix:/run/a.sock"})
     assert "is a Unix socket" in line
 
@@ -839,3 +838,21 @@ def test_a_quoted_prefix_among_others_stays_one(prefix: str) -> None:
     text = f'flags/, "{prefix}"'
     for result in loaded(environ={"GOSSIP_HISTORY_PREFIXES": text}), loaded({"history_prefixes": (text,)}):
         assert result.config.history_prefixes == ("flags/", prefix)
+
+
+@pytest.mark.parametrize(
+    "guard",
+    [
+        {"access_file": "access.toml"},
+        {"client_listen": "unix:/run/a.sock"},
+        {"client_tls_ca": "ca", "client_tls_cert": "cert", "client_tls_key": "key"},
+    ],
+)
+def test_restricted_clients_need_a_secured_peer_port(guard) -> None:
+    with pytest.raises(
+        ConfigError, match=rf"^{next(iter(guard))} .* through the peer port.*--cluster-key-file.*--insecure$"
+    ):
+        Config(**guard)
+    peer_tls = {"peer_tls_cert": "cert", "peer_tls_key": "key", "peer_tls_ca": "ca", "peer_tls_name": "nodes"}
+    for remedy in {"cluster_key_file": "key"}, peer_tls, {"insecure": "on"}:
+        Config(**guard, **remedy)

@@ -24,11 +24,7 @@ ANYONE = '[[client]]\nanyone = true\nrole = "read"\n'
 @pytest.mark.parametrize(
     ("text", "environ", "warning"),
     [
-        ('[tags]\naccess_file = "a"', {}, "'access_file' is a tag here, and does not set access_file; to set it, move"),
-        ('[tags]\naccess_file = "a"', {"GOSSIP_TAGS": "role=web"}, "does not set access_file"),
-        ('[tags]\ndata-dri = "a"', {}, "does not set data_dir"),
-        ('[tags]\nzone = "a"', {}, "does not set zone"),
-        ("", {"GOSSIP_TAGS": "GOSSIP_JOIN=a:1"}, "to set it, set join itself"),
+        ("", {"GOSSIP_TAGS": "GOSSIP_JOIN=a:1"}, "set join itself"),
         ('http_origins = "https://a.example"', {}, "has no effect without http_listen"),
         ('history_retention = "1d"', {}, "has no effect without history_prefixes"),
         ("client_tls = false", {}, "client_tls (file"),
@@ -47,20 +43,36 @@ def test_a_setting_without_an_effect_gets_a_warning(tmp_path, text, environ, war
 
 def test_ordinary_tags_and_the_defaults_of_deployment_tools_get_no_warning(tmp_path) -> None:
     (file := tmp_path / "node.toml").write_text(
-        'zone = "a"\nhttp_tls = "off"\n[tags]\nzone = "a"\nrole = "web"\nzones = "3"\nnode_ip = "x"\nlock = "y"'
+        'zone = "a"\n[tags]\nzone = "a"\nrole = "web"\nzones = "3"\nnode_ip = "x"\nlock = "y"'
     )
-    environ = {"DEFAULT_GOSSIP_STAY_RETIRED": "on", "DEFAULT_GOSSIP_OF_A_LATER_RELEASE": "1", "MY_GOSSIP_ZONE": "b"}
+    environ = {"DEFAULT_GOSSIP_DNS_DOMAIN": "a", "DEFAULT_GOSSIP_OF_A_LATER_RELEASE": "1", "MY_GOSSIP_ZONE": "b"}
     assert load(flags={}, environ=environ, file=file).warnings == ()
 
 
-def test_the_error_for_a_list_below_tags_says_where_it_belongs(tmp_path) -> None:
-    (file := tmp_path / "node.toml").write_text('[tags]\njoin = ["a:1"]')
-    with pytest.raises(ConfigError, match=r"move the line above \[tags\]"):
-        load(flags={}, environ={}, file=file)
+@pytest.mark.parametrize("environ", [{}, {"GOSSIP_TAGS": "role=web"}])
+@pytest.mark.parametrize(
+    ("line", "name"),
+    [
+        ('access_file = "a"', "access_file"),
+        ('data-dri = "a"', "data_dir"),
+        ('zone = "a"', "zone"),
+        ("join = []", "join"),
+    ],
+)
+def test_a_setting_below_tags_is_an_error(tmp_path, line, name, environ) -> None:
+    (file := tmp_path / "node.toml").write_text(f'[ tags ]  # of this node\nrole = "cache"\n\n{line}')
+    with pytest.raises(ConfigError, match=rf"does not set {name}; move the line above \[tags\]"):
+        load(flags={}, environ=environ, file=file)
+
+
+def test_an_inline_tag_may_have_the_name_of_a_setting(tmp_path) -> None:
+    (file := tmp_path / "node.toml").write_text('tags = { cluster = "eu" }')
+    loaded = load(flags={}, environ={}, file=file)
+    assert (loaded.config.tags, loaded.warnings) == ({"cluster": "eu"}, ())
 
 
 def test_from_env_reads_all_sources_and_logs_their_warnings(tmp_path, monkeypatch, caplog) -> None:
-    (file := tmp_path / "node.toml").write_text('zone = "file"\n[tags]\ndata_dir = "d"')
+    (file := tmp_path / "node.toml").write_text('zone = "file"\ntags = { data_dir = "d" }')
     for name, value in {"CONFIG": file, "NODE_ID": "a", "PEER_LISTEN": "10.0.0.1:1", "CLUSTER": "shop"}.items():
         monkeypatch.setenv(f"GOSSIP_{name}", str(value))
     found = Config.from_env(node_id="b", insecure="on", profile="wan")
@@ -82,8 +94,8 @@ def test_from_env_warns_of_a_chosen_engine(variable, warns, monkeypatch, caplog)
 
 
 def test_from_env_takes_a_path_like_its_text(tmp_path) -> None:
-    found = Config.from_env(data_dir=tmp_path, access_file=tmp_path / "access.toml")
-    assert found == Config.from_env(data_dir=str(tmp_path), access_file=str(tmp_path / "access.toml"))
+    found = Config.from_env(data_dir=tmp_path, cluster_key_file=tmp_path / "key")
+    assert found == Config.from_env(data_dir=str(tmp_path), cluster_key_file=str(tmp_path / "key"))
 
 
 def list_access_warnings(text: str) -> list[str]:
@@ -129,7 +141,7 @@ def test_effective_permissions_get_no_warning(text: str) -> None:
 
 def test_config_check_warns_of_the_access_file(tmp_path: Path) -> None:
     (file := tmp_path / "access.toml").write_text('[[client]]\ncertificate = "ann.example"\nrole = "admin"')
-    result = CliRunner().invoke(root, ["config", "check", "--access-file", str(file)])
+    result = CliRunner().invoke(root, ["config", "check", "--insecure", "--access-file", str(file)])
     assert (result.exit_code, result.stdout) == (0, "OK\n")
     assert f"Warning: {file}: the entries with a certificate, such as 'ann.example', have no effect" in result.stderr
 

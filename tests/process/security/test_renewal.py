@@ -58,7 +58,7 @@ def issue(
 async def test_all_listeners_keep_their_certificate_if_one_cannot_use_the_new_one(tmp_path, flaw, reason):
     ca, own = write(tmp_path / "ca.pem", issue(CA_KEY)), write(tmp_path / "node.pem", issue())
     files = {f"{listener}_tls_{part}": own for listener in ("peer", "client") for part in ("cert", "key")}
-    async with Node(config(**files, peer_tls_ca=ca, client_tls_ca=ca, peer_tls_name="nodes", http_tls="on")) as node:
+    async with Node(config(**files, peer_tls_ca=ca, client_tls_ca=ca, peer_tls_name="nodes")) as node:
         certificates = node.running.certificates
         before = certificates.peers.current, certificates.clients.current
         write(tmp_path / "node.pem", issue(**flaw))
@@ -68,7 +68,7 @@ async def test_all_listeners_keep_their_certificate_if_one_cannot_use_the_new_on
         async with AsyncClient(node.client_address, security=CertificateFiles(ca, caller, caller, "nodes")) as client:
             status = await client.status()
         assert reason in " ".join(status.problems)
-        assert status.tls == {"peer": "mutual", "client": "mutual", "http": "on"}
+        assert status.tls == {"peer": "mutual", "client": "mutual", "http": "except-loopback"}
 
         write(tmp_path / "node.pem", issue(ec.generate_private_key(ec.SECP384R1())))
         await until(lambda: certificates.peers.current != before[0] and certificates.clients.current != before[1])
@@ -107,4 +107,4 @@ async def test_a_type_of_key_that_is_in_use_can_be_renewed(tmp_path):
 
 async def test_the_status_shows_a_plaintext_client_port_beside_secured_peers(tmp_path):
     async with Node(config(cluster_key_file=write(tmp_path / "key", new_key()), client_tls="off")) as node:
-        assert (await node.status()).tls == {"peer": "mutual", "client": "off", "http": "off"}
+        assert (await node.status()).tls == {"peer": "mutual", "client": "off", "http": "except-loopback"}

@@ -12,12 +12,13 @@ from unittest.mock import patch
 import grpc.aio
 import pytest
 
-from gossip_grpc import Node
+from gossip_grpc import ConfigError, Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.node.server import stream_checks
 from gossip_grpc.node.server.access import certificates
 from gossip_grpc.process.security import chains, tls
 from gossip_grpc.process.security.chains import find_trust_end
+from gossip_grpc.process.security.sources import reload_together
 from tests.node.server.http2.conftest import engine, nghttp2  # noqa: F401  fixtures
 from tests.node.server.http2.frames import KV, put
 from tests.node.server.http2.test_certificates import (
@@ -173,17 +174,29 @@ async def test_a_pinned_client_cannot_call_with_a_certificate_that_it_has_signed
             await signed.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
 
 
-async def test_a_node_warns_of_a_pinned_client_that_can_issue_certificates(tmp_path, caplog, monkeypatch):
-    monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.01)
-    entries = (f'[[client]]\ncertificate = "{name}"\nrole = "read"\n' for name in ("no CA", "pinned"))
-    (access := tmp_path / "access.toml").write_text("".join(entries))
-    (ca := tmp_path / "ca.crt").write_bytes(ROOT.pem + PINNED_NON_CA.pem)
+@pytest.mark.parametrize("changed", [["ca"], ["access"], ["ca", "access"]], ids="+".join)
+def test_a_pinned_client_that_can_issue_certificates_is_rejected_at_a_reload_and_a_start(tmp_path, changed):
+    files = {"ca": tmp_path / "ca.crt", "access": tmp_path / "access.toml"}
+    entry = b'[[client]]\ncertificate = "%s"\nrole = "read"\n'
+    safe = {"ca": ROOT.pem + PINNED_NON_CA.pem, "access": entry % b"no CA"}
+    unsafe = {"ca": safe["ca"] + PINNED.pem, "access": safe["access"] + entry % b"pinned"}
+    for name, file in files.items():
+        file.write_bytes((safe if name in changed else unsafe)[name])
     cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
-    async with Node(config(access_file=str(access), client_tls_ca=str(ca), client_tls_cert=cert, client_tls_key=key)):
-        ca.write_bytes(ROOT.pem + PINNED_NON_CA.pem + PINNED.pem)
-        await until(lambda: "without CA:FALSE" in caplog.text)
-    assert "'pinned' is in client_tls_ca" in caplog.text
-    assert "'no CA'" not in caplog.text
+    settings = config(
+        access_file=str(files["access"]), client_tls_ca=str(files["ca"]), client_tls_cert=cert, client_tls_key=key
+    )
+    loaded = certificates.Certificates(settings)
+
+    for name in changed:
+        files[name].write_bytes(unsafe[name])
+    _, errors = reload_together([loaded.clients, loaded.access])
+    [error] = errors.values()
+    assert "'pinned' is in client_tls_ca without CA:FALSE" in error
+    is_trusted = "pinned" in chains.list_issuer_names(loaded.clients.current.authorities)
+    assert not (is_trusted and loaded.access.current.find_rights("", ["pinned"]))
+    with pytest.raises(ConfigError, match="basicConstraints=critical,CA:FALSE"):
+        certificates.Certificates(settings)
 
 
 @pytest.mark.parametrize("method", [KV + "List", "/grpc.health.v1.Health/Check"])

@@ -13,7 +13,7 @@ from gossip_grpc.errors import ConfigError
 from gossip_grpc.process.config import Config, addresses
 from gossip_grpc.process.runtime.logs import get_logger
 from gossip_grpc.process.security import CertificateFiles, ClusterKeyFile, ReloadingCredentials, ReloadingValue, Source
-from gossip_grpc.process.security.access import AccessFile
+from gossip_grpc.process.security.access import AccessFile, AccessList
 from gossip_grpc.process.security.sources import Credentials, expires_soon, reload_together
 
 CREDENTIALS_POLL_INTERVAL = 5.0
@@ -42,11 +42,13 @@ class Certificates:
             for_clients = None
         self.peers = ReloadingCredentials(for_peers) if for_peers else None
         self.clients = ReloadingCredentials(for_clients) if for_clients else None
+        self.http = self.clients or (self.peers if config.insecure == "off" else None)
+        """With these, the HTTP port accepts TLS, and requires it of other machines."""
         self.access = ReloadingValue(AccessFile(config.access_file)) if config.access_file else None
         self.clients_have_certificates = bool(config.client_tls_ca if config.client_tls_cert else not self.access)
         """Whether clients must present a certificate."""
         self._log = get_logger(node_id=config.node_id)
-        self._http_tls = {"http": config.http_tls} if config.http_listen else {}
+        self._http_tls = {"http": "except-loopback" if self.http else "off"} if config.http_listen else {}
         self.reload_errors: dict[str, str] = {}
         """Why new keys or certificates were rejected, by their files. These errors quote no secret."""
         peer_names = config.peer_tls_name, f"{config.node_id}.{config.peer_tls_name}"
@@ -54,17 +56,14 @@ class Certificates:
             if watched is not None and isinstance(watched.source, CertificateFiles):
                 watched.checks.append(partial(_check_renewal, watched, names))
                 self._log_flaws(watched, names)
+        if config.client_tls_ca and self.clients is not None and self.access is not None:
+            _guard_pinned_certificates(self.clients, self.access)
 
     def _log_access_warnings(self) -> None:
         if self.access is None:
             return
-        clients, issuers = self.clients if self.clients_have_certificates else None, []
-        if clients is not None:
-            from gossip_grpc.process.security.chains import list_issuer_names  # noqa: PLC0415  cryptography is slow to import
-
-            issuers = list_issuer_names(clients.current.authorities)
-        path = _name_files(self.access)
-        for warning in self.access.current.list_warnings(path, sees_certificates=clients is not None, issuers=issuers):
+        sees_certificates = self.clients is not None and self.clients_have_certificates
+        for warning in self.access.current.list_warnings(_name_files(self.access), sees_certificates=sees_certificates):
             self._log.warning("a setting may be wrong", what=warning)
 
     def _log_flaws(self, watched: ReloadingCredentials, peer_names: tuple[str, ...]) -> None:
@@ -92,7 +91,7 @@ class Certificates:
             reloaded, errors = await asyncio.to_thread(reload_together, followed)
             for files in dict.fromkeys(map(_name_files, reloaded)):  # peers and clients may share files
                 self._log.info("reloaded security files", files=files)
-            if self.access in reloaded or self.clients in reloaded:
+            if self.access in reloaded:
                 self._log_access_warnings()
             if self.peers in reloaded:
                 on_renewed()
@@ -132,6 +131,26 @@ class Certificates:
         text = f"none for {' and '.join(plain)}: any caller is accepted" if plain else "TLS"
         text += "; the socket's permissions for clients" if self._socket else ""
         return f"{text}; permissions from {self.access.source.files[0]}" if self.access else text
+
+
+def _guard_pinned_certificates(clients: ReloadingCredentials, access: ReloadingValue[AccessList]) -> None:
+    """Reject a listed client that is also a trusted CA, now and at each reload of either file."""
+    from gossip_grpc.process.security.chains import list_issuer_names  # noqa: PLC0415  cryptography is slow to import
+
+    newest = clients.current  # both files may change in one reload, which checks the CAs first
+
+    def check_authorities(credentials: Credentials) -> None:
+        nonlocal newest
+        access.current.reject_issuers(list_issuer_names(credentials.authorities))
+        newest = credentials
+
+    def check_access(listed: AccessList) -> None:
+        for credentials in clients.current, newest:
+            listed.reject_issuers(list_issuer_names(credentials.authorities))
+
+    check_access(access.current)
+    clients.checks.append(check_authorities)
+    access.checks.append(check_access)
 
 
 def _check_renewal(watched: ReloadingCredentials, peer_names: tuple[str, ...], renewed: Credentials) -> None:

@@ -91,15 +91,14 @@ def test_one_module_imports_the_binding():
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("writable", ["/tmp", "/dev/shm"], ids=["the chart", "a plain container"])  # noqa: S108
-async def test_tls_and_its_reload_work_on_a_read_only_root(nghttp2, as_first, tmp_path, writable):
+async def test_tls_and_its_reload_work_on_a_read_only_root(nghttp2, as_first, tmp_path):
     (key := tmp_path / "key").touch(0o600)
     key.write_text(new_key())
-    script = f"""set -e; unset TMPDIR
+    script = """set -e; unset TMPDIR
         for each in / /tmp /var/tmp /dev/shm "$PWD"; do
-          mount --rbind "$each" "$each"; [ "$each" = {writable} ] || mount -o remount,bind,ro "$each"
+          mount --rbind "$each" "$each"; mount -o remount,bind,ro "$each"
         done
-        mount -o remount,bind,rw {writable}; cd "$PWD"; [ ! -w . ]; [ ! -w /var/tmp ]; exec "$@"
+        cd "$PWD"; [ ! -w . ]; [ ! -w /var/tmp ]; exec "$@"
     """
     command = (*as_first, "sh", "-c", script, "sh")
     node = await NodeProcess.start("--cluster-key-file", str(key), command=command)
