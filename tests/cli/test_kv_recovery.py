@@ -157,7 +157,7 @@ async def test_the_strict_writes_that_a_voter_only_held_are_named_but_not_restor
     assert await read_all(node) == stored
 
     with closing(sqlite3.connect(path)) as database, database:
-        database.execute("UPDATE meta SET value = '[' WHERE name = 'held_records'")
+        schema.write_meta(database, "held_records", "[")
     assert "damaged" in restore(path, "rescued")
 
 

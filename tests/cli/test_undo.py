@@ -225,7 +225,7 @@ async def test_a_prefix_may_be_added_by_the_upgrade_from_0_9(before, is_killed, 
         until = time.time()
         await asyncio.sleep(0.01)  # so that the restart's gap begins in a later millisecond
     with closing(sqlite3.connect(tmp_path / "history.db")) as database, database:
-        database.execute("UPDATE state SET json = json_remove(json, '$.prefixes')")
+        database.execute("UPDATE state SET json = json_remove(json, '$.prefixes', '$.checksum')")
         database.execute("UPDATE state SET json = json_set(json, '$.position', '') WHERE ?", (is_killed,))
     async with Node(config(history_prefixes="flags/,u/", data_dir=str(tmp_path))) as node:
         assert (await restore(node, "1h", f"--until={until}", "--dry-run"))[0] == code

@@ -1,6 +1,7 @@
 """Persists a node's state: an SQLite database in its data directory, written by one background thread.
 
 * schema.py: the tables, and the mapping between records and rows
+* checksums.py, integrity.py, log_frames.py: detect damaged rows
 * files.py: creates, locks, validates and opens the directory and its database
 * writer.py: the thread that persists a running node's changes, and tracks which are durable
 * backups.py: backup, restore and inspection

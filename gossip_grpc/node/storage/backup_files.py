@@ -17,6 +17,7 @@ from gossip_grpc.common.platforms.files import sqlite_uri
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import files, schema
 from gossip_grpc.node.storage.checkpoints import has_log_marker
+from gossip_grpc.node.storage.log_frames import verify_log
 from gossip_grpc.node.storage.promises import read_promise
 from gossip_grpc.node.storage.schema import Head
 
@@ -70,6 +71,15 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
             f"FILE: {log} is from an earlier copy than {label}, and would undo later writes. Copy both files again, or "
             "move the log away if the original has none"
         )
+    try:
+        verify_log(log)
+    except ValueError as error:
+        if allow_missing:
+            return f"{label} lacks some of the writes that were in its log"
+        raise ConfigError(
+            f"FILE: {label} is damaged ({error}). Copy the files again, or add --without-log to restore the writes "
+            "before the damage"
+        ) from error
     if header[_JOURNAL_MODE_BYTE] != b"\x02" or has_log:
         return ""
     with contextlib.closing(files.connect_to_read(database)) as connection:

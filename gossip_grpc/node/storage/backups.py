@@ -91,7 +91,7 @@ def write_snapshot(cluster: str, changes: DiskChanges, wall_offset: float) -> Pa
         contextlib.closing(sqlite3.connect(target, isolation_level=None)) as connection,
     ):
         connection.execute("BEGIN")
-        head = Head(cluster, node_id, generation, changes.clock, changes.clock, changes.sequence)
+        head = Head(cluster, node_id, generation, changes.clock, changes.sequence)
         schema.create_tables(connection, head)
         origins = OriginTable(connection)
         for origin, state in changes.origins.items():

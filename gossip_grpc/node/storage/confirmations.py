@@ -11,6 +11,7 @@ import sqlite3
 from collections.abc import Mapping
 
 from gossip_grpc.core.model.records import Origin
+from gossip_grpc.node.storage.schema import write_meta
 
 
 def encode_confirmations(by_node: Mapping[Origin, int], by_site: Mapping[Origin, int]) -> str:
@@ -28,7 +29,7 @@ def decode_confirmations(text: str) -> tuple[dict[Origin, int], dict[Origin, int
 
 
 def write_confirmations(connection: sqlite3.Connection, text: str) -> None:
-    connection.execute("INSERT OR REPLACE INTO meta VALUES ('confirmations', ?)", (text,))
+    write_meta(connection, "confirmations", text)
 
 
 def read_confirmations(connection: sqlite3.Connection) -> str:

@@ -19,7 +19,8 @@ from weakref import WeakSet
 from gossip_grpc.common.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_mounted_read_only, sqlite_uri, sync_path
 from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError, NotNowError
-from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage import integrity, schema
+from gossip_grpc.node.storage.log_frames import verify_log
 from gossip_grpc.node.storage.schema import Head
 from gossip_grpc.process.runtime.directories import LockDescriptor
 from gossip_grpc.process.runtime.logs import get_logger
@@ -67,6 +68,15 @@ class UnusableDatabaseError(ConfigError):
         error = cls(f"{problem}; it was left unchanged: {advice}")
         error.problem = problem
         return error
+
+
+def check_sqlite_version() -> None:
+    """Raise ConfigError if Python's SQLite lacks upserts or window functions."""
+    if sqlite3.sqlite_version_info < (3, 25):
+        raise ConfigError(
+            f"the node needs SQLite 3.25 or newer, but this Python has {sqlite3.sqlite_version}; upgrade SQLite, or "
+            "use the Debian package or the image"
+        )
 
 
 def is_used_by_parent(path: Path) -> bool:
@@ -152,11 +162,14 @@ class Directory:
                     connection.execute("BEGIN")
                     schema.create_tables(connection, Head(cluster, node_id, generation))
                     connection.execute("COMMIT")
-            head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id)
+            verify_log(self.log)
+            # The node verifies the records while it loads them, which saves reading them twice.
+            head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id, records=False)
             _shrink_pages(self.database)
             connection = connect(self.database)
             with _closed_on_failure(connection):
                 former = schema.migrate(connection)
+                integrity.seal(connection)
                 if (head.cluster, head.node_id) != (cluster, node_id):
                     connection.execute("BEGIN IMMEDIATE")
                     schema.forget_members(connection)
@@ -341,13 +354,16 @@ def connect_to_read(path: Path) -> sqlite3.Connection:
     return connection
 
 
-def check_database(path: Path, name: str, *, cluster: str | None = None, node_id: str | None = None) -> Head:
+def check_database(
+    path: Path, name: str, *, cluster: str | None = None, node_id: str | None = None, records: bool = True
+) -> Head:
     """Check that a file is an intact gossip-grpc database, which belongs to the given node or is still unused.
 
     Args:
         name: the setting or argument to name in errors.
         cluster: the cluster that it must belong to, unless it is unused; None for any.
         node_id: the node that it must belong to, unless it is unused; None for any.
+        records: whether to verify the checksums of the records too.
 
     Raises:
         ConfigError: the check failed.
@@ -359,6 +375,7 @@ def check_database(path: Path, name: str, *, cluster: str | None = None, node_id
         raise UnusableDatabaseError.create(f"{name}: {path} is not a gossip-grpc database", "move it away")
     try:
         with contextlib.closing(connect_to_read(path)) as connection:
+            connection.execute("BEGIN")  # the node may be running
             (application,) = connection.execute("PRAGMA application_id").fetchone()
             found = schema.version_of(connection)
             if application != schema.APPLICATION_ID:
@@ -374,8 +391,11 @@ def check_database(path: Path, name: str, *, cluster: str | None = None, node_id
             if verdict != "ok":
                 raise unreadable_error(name, path, verdict)
             head = schema.read_head(connection)
+            integrity.verify_metadata(connection)
+            if records:
+                integrity.verify_records(connection)
             is_unused = schema.is_unused(connection, head)
-    except (sqlite3.Error, ValueError) as error:
+    except (sqlite3.Error, ValueError, TypeError) as error:
         raise unreadable_error(name, path, error) from error
     for field, expected in (("cluster", cluster), ("node_id", node_id)):
         found = getattr(head, field)

@@ -2,7 +2,10 @@
 
 The journal must never fail or delay a write, so all its IO runs in one thread, including opening the file. The event
 loop only appends to a bounded queue. While the file fails or hangs, the queue fills, and what does not fit is dropped
-and recorded as a *gap*. Versions and authors are opaque bytes here; server/history/ encodes them.
+and recorded as a *gap*. Versions, values and authors are protobuf messages, which server/history/ encodes.
+
+Each of them is stored with a checksum as a last, unknown field. A further column would fail the inserts of a release
+without checksums after a rollback. The other columns are also in an index, with which SQLite compares them.
 """
 
 from __future__ import annotations
@@ -18,8 +21,10 @@ from concurrent.futures import Future
 from contextlib import closing, suppress
 from pathlib import Path
 from queue import Empty, SimpleQueue
-from typing import NamedTuple
+from typing import Any, NamedTuple
+from zlib import crc32
 
+from gossip_grpc.node.storage.files import check_sqlite_version
 from gossip_grpc.process.runtime.logs import get_logger
 
 JOURNAL_FILE = "history.db"
@@ -66,11 +71,17 @@ MAX_GAPS = 20
 GAP_MERGE_PERIOD = 60.0
 """Seconds within which two gaps of the same cause become one."""
 
+_CHECKSUM_TAG = b"\xfd\xff\xff\xff\x0f"
+"""Protobuf's tag of a `fixed32` with the highest field number."""
+
+_CHECKSUM_BYTES = len(_CHECKSUM_TAG) + 4
+
 _SCHEMA = """
 PRAGMA auto_vacuum = FULL;
 PRAGMA journal_mode = WAL;
 PRAGMA synchronous = NORMAL;
 PRAGMA secure_delete = ON;
+PRAGMA temp_store = MEMORY;
 PRAGMA wal_autocheckpoint = 256;
 PRAGMA journal_size_limit = 1048576;
 CREATE TABLE IF NOT EXISTS state (id INTEGER PRIMARY KEY, json TEXT NOT NULL);
@@ -162,6 +173,12 @@ class JournalError(Exception):
     """The journal cannot be read."""
 
 
+class _DamagedError(sqlite3.DatabaseError):
+    """Damage that SQLite has not reported as an error."""
+
+    sqlite_errorcode = sqlite3.SQLITE_CORRUPT
+
+
 class Journal:
     """One node's journal. Only `close` and `read` return something to wait for.
 
@@ -190,6 +207,7 @@ class Journal:
         founded_at: float | None = None,
         prefixes: Sequence[str] = ("",),
     ) -> None:
+        check_sqlite_version()
         self.displaced_rows = self.dropped_rows = self.used_bytes = 0
         self._path = path
         self._founded_at = founded_at
@@ -332,7 +350,7 @@ class Journal:
                 left -= self._save_batch(database, left)
             if time.monotonic() >= self._next_expiry:
                 self._remove_expired(database)
-        except (sqlite3.Error, OSError) as error:
+        except (sqlite3.Error, OSError, UnicodeDecodeError) as error:  # SQLite's message may quote a damaged schema
             self._on_failure(error)
             return False
         if self._problem:
@@ -377,9 +395,7 @@ class Journal:
             os.close(os.open(self._path, os.O_CREAT | os.O_WRONLY, 0o600))
         database = self._database = sqlite3.connect(self._path or ":memory:", timeout=0.5)
         database.executescript(_SCHEMA)
-        stored = database.execute("SELECT json FROM state").fetchone()
-        if stored is not None and self._start_position is not None:
-            state = json.loads(stored[0])
+        if self._start_position is not None and (state := _read_verified_state(database)):
             self._start, self._founded_at = state["start"], state.get("founded_at")
             # 0.9.0 names its prefixes only in its position, which is empty after a crash.
             named = {prefix: 0.0 for prefix in self._prefixes if repr(prefix) in state["position"]}
@@ -443,6 +459,7 @@ class Journal:
             "founded_at": self._founded_at,
             "prefixes": self._prefixes,
         }
+        state["checksum"] = crc32(json.dumps(state).encode())
         database.execute("INSERT OR REPLACE INTO state VALUES (0, ?)", (json.dumps(state),))
 
     def _trim_to_size(self, database: sqlite3.Connection) -> None:
@@ -506,7 +523,7 @@ class Journal:
         size = 0
         with closing(cursor):
             while len(rows) < selection.limit and size < selection.max_bytes and (fields := cursor.fetchone()):
-                rows.append(Row(*fields))
+                rows.append(Row(*fields[:4], *map(_strip_checksum, fields[4:])))
                 size += rows[-1].size - ROW_OVERHEAD_BYTES
             has_more = cursor.fetchone() is not None
         (author,) = self._database.execute(
@@ -516,7 +533,9 @@ class Journal:
         cutoff = max(cutoff, _find_added_time(self._prefixes, key, default=0))
         start = max(self._start, cutoff)
         gaps = [gap for gap in self._gaps if gap.end >= start]
-        return Page(rows, has_more, author, start, gaps, self._founded_at if cutoff < self._start else None)
+        return Page(
+            rows, has_more, _strip_checksum(author), start, gaps, self._founded_at if cutoff < self._start else None
+        )
 
 
 def estimate_delete_bytes(key_bytes: int, value_bytes: int) -> int:
@@ -529,7 +548,7 @@ def estimate_delete_bytes(key_bytes: int, value_bytes: int) -> int:
         return pages * _PAGE_BYTES + (_PAGE_BYTES // per_page if per_page else 2 * _PAGE_BYTES)
 
     # The other fields depend on the names of the node and the client, and a smaller row can waste more of a page.
-    table_bytes = max(count_table_bytes(2 * key_bytes + value_bytes + other) for other in (70, 160))
+    table_bytes = max(count_table_bytes(2 * key_bytes + value_bytes + other) for other in (97, 187))
     return table_bytes + 3 * key_bytes + 150
 
 
@@ -540,4 +559,41 @@ def _find_added_time(prefixes: dict[str, float], key: str, *, default: float) ->
 
 def _insert_rows(database: sqlite3.Connection, rows: Sequence[Row]) -> None:
     placeholders = ", ".join(["(?, ?, ?, ?, ?, ?, ?)"] * len(rows))
-    database.execute(_UPSERT.format(placeholders), [field for row in rows for field in row])
+    fields = [field for row in rows for field in (*row[:4], *map(_add_checksum, row[4:]))]
+    database.execute(_UPSERT.format(placeholders), fields)
+
+
+def _add_checksum(message: bytes | None) -> bytes | None:
+    return None if message is None else message + _CHECKSUM_TAG + _checksum_of(message)
+
+
+def _checksum_of(message: bytes) -> bytes:
+    return crc32(_CHECKSUM_TAG + message).to_bytes(4)  # that of the message alone is 0 if it is empty
+
+
+def _strip_checksum(stored: bytes | None) -> bytes | None:
+    """Return a verified message. One that a release without checksums has written is returned as it is."""
+    if stored is None:
+        return None
+    if not isinstance(stored, bytes):
+        raise _DamagedError("a row is damaged")
+    message, tag, checksum = stored[:-_CHECKSUM_BYTES], stored[-_CHECKSUM_BYTES:-4], stored[-4:]
+    has_tag, is_match = tag == _CHECKSUM_TAG, checksum == _checksum_of(message)
+    if has_tag != is_match:
+        raise _DamagedError("the checksum of a row does not match")
+    return message if has_tag else stored
+
+
+def _read_verified_state(database: sqlite3.Connection) -> dict[str, Any]:
+    """Check the file of an earlier run, and return its state. That is empty if the file is new."""
+    try:
+        (verdict,) = database.execute("PRAGMA integrity_check(1)").fetchone()
+        (text,) = database.execute("SELECT CAST(json AS BLOB) FROM state").fetchone() or ["{}"]
+        state = dict(json.loads(text))
+    except (ValueError, TypeError) as error:
+        raise _DamagedError(f"its state is damaged: {error}") from error
+    if verdict != "ok":
+        raise _DamagedError(verdict)
+    if state.pop("checksum", None) not in (None, crc32(json.dumps(state).encode())):
+        raise _DamagedError("the checksum of its state does not match")
+    return state

@@ -22,7 +22,7 @@ from typing import Any
 
 from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing
 from gossip_grpc.core.model.records import Kind, Lease, Origin, Record, value_of
-from gossip_grpc.node.storage.schema import Head
+from gossip_grpc.node.storage.schema import Head, write_meta
 
 _NO_PROMISE = Promise()
 _encode = json.JSONEncoder(separators=(",", ":"), ensure_ascii=False).encode
@@ -40,9 +40,7 @@ def add_promise(head: Head, promise: Promise) -> Head:
 
 def write_held_records(connection: sqlite3.Connection, records: tuple[Record, ...]) -> None:
     """Replace the held records. Call this within the transaction that writes their position."""
-    connection.execute(
-        "INSERT OR REPLACE INTO meta VALUES ('held_records', ?)", (_encode(list(map(_to_row, records))),)
-    )
+    write_meta(connection, "held_records", _encode(list(map(_to_row, records))))
 
 
 def read_promise(connection: sqlite3.Connection, head: Head) -> Promise:

@@ -10,12 +10,13 @@ import sqlite3
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache, partial
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import Any
 
 from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
 from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
 from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage.checksums import record_checksums
 from gossip_grpc.node.storage.schema import ClockOffsets, OriginTable, Row
 
 MAX_PARAMETERS = 4_096
@@ -24,8 +25,8 @@ MAX_PARAMETERS = 4_096
 _OLD_MAX_PARAMETERS = 512
 """The same before SQLite 3.32, which allows 999 in all."""
 
-ENCODE_BATCH_SIZE = 4_096
-"""The records that are converted at a time, which bounds the memory of a large commit."""
+BATCH_SIZE = 4_096
+"""The records that are converted at a time, which bounds the memory of a large commit or database."""
 
 MAX_STATEMENT_BYTES = 256 << 10
 """The approximate bytes of values in one statement. SQLite copies them, and keeps the copies with the statement."""
@@ -34,16 +35,13 @@ _IS_PLAIN_VALUE = (
     f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND value IS NOT NULL AND expires_at IS NULL "
     "AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
 )
-_SELECT_PLAIN_VALUES = f"SELECT key, sequence, clock, value FROM records WHERE origin = ? AND {_IS_PLAIN_VALUE}"  # noqa: S608  constants
+_PLAIN_COLUMNS = ("key", "sequence", "clock", "value")
 _IS_EXPIRING_VALUE = (
     f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND sequence > 0 AND clock > 0 AND ephemeral IS 0 "
     "AND since IS NULL AND aging_since IS NULL AND expires_at IS NOT NULL AND lifetime IS NOT NULL "
     "AND timer_end IS NOT NULL AND window_length IS NULL"
 )
-_SELECT_EXPIRING_VALUES = (
-    "SELECT key, sequence, clock, value, expires_at, lifetime, timer_end FROM records "  # noqa: S608  constants
-    f"WHERE origin = ? AND {_IS_EXPIRING_VALUE}"
-)
+_EXPIRING_COLUMNS = (*_PLAIN_COLUMNS, "expires_at", "lifetime", "timer_end")
 
 _new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
 
@@ -51,34 +49,64 @@ _new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
 def read_all(
     connection: sqlite3.Connection, origins: OriginTable, offsets: ClockOffsets
 ) -> tuple[list[Record], list[StoredRecord]]:
-    """Return the current plain values, grouped by origin, and all other records.
+    """Return the current plain values, grouped by origin, and all other records. The database must be sealed.
 
     Raises:
-        ValueError, KeyError, TypeError: a row is not a valid record of this version.
+        ValueError, KeyError, TypeError: a row is damaged, or is not a valid record of this version.
     """
-    register = Kind.REGISTER
     values: list[Record] = []
     stored: list[StoredRecord] = []
     (origin_id,) = connection.execute("SELECT min(origin) FROM records").fetchone()
     while origin_id is not None:
-        origin, rows = origins.origin_of(origin_id), connection.execute(_SELECT_PLAIN_VALUES, (origin_id,))
-        values += (Record(register, key, origin, sequence, clock, value) for key, sequence, clock, value in rows)
-        stored += _decode_expiring_values(origin, connection.execute(_SELECT_EXPIRING_VALUES, (origin_id,)), offsets)
+        origin = origins.origin_of(origin_id)
+        shared = {"origin": origin_id, "kind": int(Kind.REGISTER), "area": schema.IN_SLOT}
+        for keys, *others in _read_columns(connection, _IS_PLAIN_VALUE, shared, _PLAIN_COLUMNS):
+            values += map(Record, repeat(Kind.REGISTER), keys, repeat(origin), *others)
+        batches = _read_columns(connection, _IS_EXPIRING_VALUE, {**shared, "ephemeral": 0}, _EXPIRING_COLUMNS)
+        stored += _decode_expiring_values(origin, batches, offsets)
         (origin_id,) = connection.execute("SELECT min(origin) FROM records WHERE origin > ?", (origin_id,)).fetchone()
-    stored += schema.read_records(
-        connection, origins, offsets, f"WHERE NOT ({_IS_PLAIN_VALUE} OR {_IS_EXPIRING_VALUE})"
-    )
+    rows = connection.execute(f"{schema.SELECT_CHECKED_RECORDS} WHERE NOT ({_IS_PLAIN_VALUE} OR {_IS_EXPIRING_VALUE})")
+    while batch := rows.fetchmany(BATCH_SIZE):
+        verify_batch(batch)
+        stored += [schema.decode_row(row[:-1], offsets, origins.origin_of) for row in batch]
+    if connection.execute("SELECT count(*) FROM records").fetchone() != (len(values) + len(stored),):
+        raise ValueError("the records are out of order")  # a search by origin stops at a row with a damaged key
     return values, stored
 
 
-def _decode_expiring_values(origin: Origin, rows: Iterable[Row], offsets: ClockOffsets) -> Iterator[StoredRecord]:
-    """Like `schema.decode_row`, for the columns of `_SELECT_EXPIRING_VALUES`."""
+def _read_columns(
+    connection: sqlite3.Connection, condition: str, shared: Mapping[str, object], names: Sequence[str]
+) -> Iterator[list[Row]]:
+    """Yield verified batches of one origin's rows, as columns. The condition must imply the `shared` values."""
+    select = f"SELECT {', '.join(names)}, checksum FROM records WHERE origin = ? AND {condition}"  # noqa: S608  constants
+    rows = connection.execute(select, (shared["origin"],))
+    while batch := rows.fetchmany(BATCH_SIZE):
+        *columns, checksums = zip(*batch, strict=True)
+        _verify(shared, dict(zip(names, columns, strict=True)), checksums)
+        yield columns
+
+
+def verify_batch(rows: Sequence[Row]) -> None:
+    """Raise ValueError if one of the rows from `schema.SELECT_CHECKED_RECORDS` is damaged."""
+    _verify({}, used_columns(rows), [row[-1] for row in rows])
+
+
+def _verify(shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]], checksums: Sequence[int]) -> None:
+    if record_checksums(shared, columns) != list(checksums):
+        raise ValueError("the checksum of a record does not match")
+
+
+def _decode_expiring_values(
+    origin: Origin, batches: Iterable[list[Row]], offsets: ClockOffsets
+) -> Iterator[StoredRecord]:
+    """Like `schema.decode_row`, for batches of `_EXPIRING_COLUMNS`."""
     register, in_slot, running = Kind.REGISTER, Area.SLOT, offsets.running
     lifetimes: dict[int, int] = {}  # most keys share a few, and each integer takes 32 bytes
-    for key, sequence, clock, value, expires_at, lifetime, timer_end in rows:
-        lease = _new_tuple(Lease, (value, expires_at, False, lifetimes.setdefault(lifetime, lifetime)))
-        record = Record(register, key, origin, sequence, clock, lease)
-        yield _new_tuple(StoredRecord, (record, in_slot, None, timer_end - running))
+    for columns in batches:
+        for key, sequence, clock, value, expires_at, lifetime, timer_end in zip(*columns, strict=True):
+            lease = _new_tuple(Lease, (value, expires_at, False, lifetimes.setdefault(lifetime, lifetime)))
+            record = Record(register, key, origin, sequence, clock, lease)
+            yield _new_tuple(StoredRecord, (record, in_slot, None, timer_end - running))
 
 
 def insert_records(
@@ -86,7 +114,7 @@ def insert_records(
 ) -> None:
     """Insert or replace the rows that `schema.encode_row` gives. The records must have distinct dots."""
     remaining, in_slot = iter(stored), Area.SLOT
-    while batch := list(islice(remaining, ENCODE_BATCH_SIZE)):
+    while batch := list(islice(remaining, BATCH_SIZE)):
         values: dict[Origin, list[Record]] = defaultdict(list)
         rows: dict[Kind, list[Row]] = defaultdict(list)
         for entry in batch:
@@ -98,10 +126,13 @@ def insert_records(
         for records in values.values():
             insert_run(connection, origins, KeyRun(records), offsets)
         for similar in rows.values():
-            columns = zip(schema.RECORD_COLUMNS, zip(*similar, strict=True), strict=True)
-            insert_columns(
-                connection, {}, {name: column for name, column in columns if column.count(None) < len(column)}
-            )
+            insert_columns(connection, {}, used_columns(similar))
+
+
+def used_columns(rows: Sequence[Row]) -> dict[str, Sequence[Any]]:
+    """Return the columns of whole rows by name, without those that are NULL in all of them."""
+    columns = zip(schema.RECORD_COLUMNS, zip(*rows, strict=True), strict=False)  # a checksum may follow
+    return {name: column for name, column in columns if column.count(None) < len(column)}
 
 
 def insert_run(connection: sqlite3.Connection, origins: OriginTable, run: KeyRun, offsets: ClockOffsets) -> None:
@@ -125,6 +156,7 @@ def insert_columns(
     connection: sqlite3.Connection, shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]]
 ) -> None:
     """Insert or replace rows, given the values that they share and their other columns, which include `sequence`."""
+    columns = {**columns, "checksum": record_checksums(shared, columns)}
     statement = partial(_insert_statement, tuple(shared), tuple(columns))
     longest = max(map(len, filter(None, columns.get("value", ()))), default=1)
     _execute_in_parts(connection, statement, [*shared.values()], [*columns.values()], MAX_STATEMENT_BYTES // longest)

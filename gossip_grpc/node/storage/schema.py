@@ -30,6 +30,7 @@ from gossip_grpc.core.model.records import (
     make_actor,
     split_actor,
 )
+from gossip_grpc.node.storage.checksums import checksum_of
 
 APPLICATION_ID = 0x676F7370
 """The `application_id` of our databases: "gosp" in ASCII."""
@@ -60,6 +61,7 @@ CREATE TABLE origins (
     floor INTEGER NOT NULL DEFAULT 0,    -- highest sequence of a purged tombstone
     context INTEGER NOT NULL DEFAULT 0,  -- writes up to here are settled
     lost TEXT NOT NULL DEFAULT '[]',     -- ranges covered whose writes were lost, JSON
+    checksum INTEGER,
     UNIQUE (node_id, generation)
 );
 CREATE TABLE records (
@@ -87,6 +89,7 @@ CREATE TABLE records (
     epoch INTEGER,                       -- of a share, reset or receipt: the first sequence of the share's epoch
     window_length INTEGER,               -- of a window's record: milliseconds
     window_number INTEGER,
+    checksum INTEGER,                    -- see checksums.py and integrity.py
     PRIMARY KEY (origin, sequence)
 ) WITHOUT ROWID;
 """
@@ -101,6 +104,14 @@ _COLUMNS = (
 RECORD_COLUMNS = _COLUMNS.split(", ")
 DELETE_RECORD = "DELETE FROM records WHERE origin = ? AND sequence = ?"
 SELECT_RECORDS = f"SELECT {_COLUMNS} FROM records"  # noqa: S608  a constant
+SELECT_CHECKED_RECORDS = f"SELECT {_COLUMNS}, checksum FROM records"  # noqa: S608  a constant
+ORIGIN_COLUMNS = "id, node_id, generation, sequence, above, floor, context, lost"
+_WRITE_ORIGIN = (
+    f"INSERT INTO origins ({ORIGIN_COLUMNS}, checksum) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE "  # noqa: S608  a constant
+    "SET (sequence, above, floor, context, lost, checksum) = "
+    "(excluded.sequence, excluded.above, excluded.floor, excluded.context, excluded.lost, excluded.checksum)"
+)
+CHECKSUM_SUFFIX = "_checksum"
 _SHARES = (Kind.COUNTER_SHARE, Kind.COUNTER_RESET)
 _REGISTER, _RECEIPT, _SLOT = Kind.REGISTER, Kind.COUNTER_RECEIPT, Area.SLOT  # an enum lookup is slow
 _KINDS = {int(kind): kind for kind in Kind}  # ten times as fast as `Kind(number)`
@@ -128,7 +139,6 @@ class Head(NamedTuple):
     Attributes:
         generation: the generation that wrote last.
         clock: the Lamport clock at the last commit.
-        clock_reserve: equal to `clock`. Release 0.3.0 and older keep it ahead, and resume from it.
         sequence_reserve: no peer or client has received a sequence above this.
         closed: whether the node shut down gracefully. `sequence_reserve` is then the last sequence used.
         restored: whether it comes from a backup, so that the next node must begin a new generation.
@@ -144,7 +154,6 @@ class Head(NamedTuple):
     node_id: str
     generation: int
     clock: int = 0
-    clock_reserve: int = 0
     sequence_reserve: int = 0
     closed: bool = True
     restored: bool = False
@@ -159,6 +168,10 @@ class Head(NamedTuple):
     def generation_offset(self) -> int:
         """Added to the stored generation, so that a rollback that drops held records begins a new one (promises.py)."""
         return int(0 < self.holding_milliseconds == self.running_milliseconds)
+
+
+# One statement, because the writer thread waits for the GIL after each.
+_WRITE_HEAD = "REPLACE INTO meta VALUES " + ", ".join(f"('{name}', ?)" for name in (*Head._fields, "checksum"))  # noqa: S608  constants
 
 
 def create_tables(connection: sqlite3.Connection, head: Head) -> None:
@@ -282,10 +295,15 @@ MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {
 
 def write_head(connection: sqlite3.Connection, head: Head) -> None:
     head = head._replace(generation=head.generation + head.generation_offset)
-    # One statement, because the writer thread waits for the GIL after each.
-    rows = ", ".join(f"('{name}', ?)" for name in Head._fields)
-    values = [value if isinstance(value, str) else pack(value) for value in head]
-    connection.execute(f"INSERT OR REPLACE INTO meta VALUES {rows}", values)  # noqa: S608  constants
+    values = [value if isinstance(value, str) else pack(int(value)) for value in head]
+    connection.execute(_WRITE_HEAD, [*values, checksum_of(*sorted(zip(Head._fields, values, strict=True)))])
+
+
+def write_meta(connection: sqlite3.Connection, name: str, text: str) -> None:
+    """Write a row of the table `meta` that is no part of the head, with its checksum."""
+    connection.execute(
+        "INSERT OR REPLACE INTO meta VALUES (?, ?), (?, ?)", (name, text, name + CHECKSUM_SUFFIX, checksum_of(text))
+    )
 
 
 def forget_members(connection: sqlite3.Connection) -> None:
@@ -354,7 +372,10 @@ class OriginTable:
         self._last = 0
         self._new: list[Origin] = []  # inserted since the last commit
         self._deleted: list[int] = []  # likewise
-        for row_id, node_id, generation in connection.execute("SELECT id, node_id, generation FROM origins"):
+        # The index has these columns too, but no checksums.
+        for row_id, node_id, generation in connection.execute(
+            "SELECT id, node_id, generation FROM origins NOT INDEXED"
+        ):
             origin = Origin(node_id, unpack(generation))
             self._ids[origin] = row_id
             self._by_id[row_id] = origin
@@ -365,10 +386,7 @@ class OriginTable:
         row_id = self._ids.get(origin)
         if row_id is None:
             row_id = self._last = self._last + 1
-            self._connection.execute(
-                "INSERT INTO origins (id, node_id, generation) VALUES (?, ?, ?)",
-                (row_id, origin.node_id, pack(origin.generation)),
-            )
+            self._write_row(row_id, origin, OriginState(0))
             self._ids[origin] = row_id
             self._by_id[row_id] = origin
             self._new.append(origin)
@@ -392,18 +410,13 @@ class OriginTable:
         return self._by_id[row_id]
 
     def write(self, origin: Origin, state: OriginState) -> None:
+        self._write_row(self.ensure_id(origin), origin, state)
+
+    def _write_row(self, row_id: int, origin: Origin, state: OriginState) -> None:
         sequence, above, floor, context, lost = state
-        self._connection.execute(
-            "UPDATE origins SET sequence = ?, above = ?, floor = ?, context = ?, lost = ? WHERE id = ?",
-            (
-                pack(sequence),
-                _encode_ranges(above),
-                pack(floor),
-                pack(context),
-                _encode_ranges(lost),
-                self.ensure_id(origin),
-            ),
-        )
+        identity = row_id, origin.node_id, pack(origin.generation)
+        row = *identity, pack(sequence), _encode_ranges(above), pack(floor), pack(context), _encode_ranges(lost)
+        self._connection.execute(_WRITE_ORIGIN, (*row, checksum_of(*row)))
 
     def read(self) -> dict[Origin, OriginState]:
         found = {}

@@ -7,11 +7,11 @@ import sqlite3
 
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.model.voters import Voters, VoterSet
-from gossip_grpc.node.storage.schema import Head
+from gossip_grpc.node.storage.schema import Head, write_meta
 
 
 def write_voters(connection: sqlite3.Connection, voters: Voters) -> None:
-    connection.execute("INSERT OR REPLACE INTO meta VALUES ('voters', ?)", (json.dumps(voters),))
+    write_meta(connection, "voters", json.dumps(voters))
 
 
 def read_voters(connection: sqlite3.Connection, head: Head) -> Voters:

@@ -245,6 +245,7 @@ class Storage:
         Raises:
             ConfigError: the directory or its contents cannot be used. Nothing was changed.
         """
+        files.check_sqlite_version()
         directory = self._directory
         directory.lock()
         try:
@@ -281,7 +282,6 @@ class Storage:
         self.event_horizon = head.event_horizon if head.closed else ""
         self._head = add_promise(head, self.promise)._replace(
             generation=origin.generation,
-            clock_reserve=head.clock,
             sequence_reserve=self._reserved + SEQUENCE_RESERVE,
             closed=False,
             restored=False,
@@ -657,7 +657,6 @@ class Storage:
             head = head._replace(
                 generation=batch.origin.generation,
                 clock=batch.clock,
-                clock_reserve=batch.clock,
                 running_milliseconds=max(head.running_milliseconds, int(1000 * (batch.now + self._running_offset))),
             )
             head = add_promise(head, batch.promise)

@@ -21,7 +21,7 @@ from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import backups, files, schema
+from gossip_grpc.node.storage import backups, files, integrity, schema
 from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.node.storage.writer import Storage
 from tests.compatibility.stored import FOLDER, read, read_own_address
@@ -101,6 +101,7 @@ def test_the_disk_format_has_a_new_number_if_the_tables_change(tmp_path: Path) -
     for name in present:
         path = unpack(name, "stopped", tmp_path / name) / files.DATABASE
         with fresh() as new, contextlib.closing(sqlite3.connect(path)) as recorded:
+            integrity.seal(recorded)
             assert tables(new) == tables(recorded), (
                 f"the tables differ from those that commit {name.partition('-')[2]} wrote as the same format. "
                 f"{ADVICE.format(schema.DISK_FORMAT)}"
@@ -123,6 +124,7 @@ def test_a_migrated_database_has_the_tables_of_a_new_one(name: str, tmp_path: Pa
     path = unpack(name, "stopped", tmp_path) / files.DATABASE
     with fresh() as new, contextlib.closing(sqlite3.connect(path, isolation_level=None)) as old:
         schema.migrate(old)
+        integrity.seal(old)
         assert tables(old) == tables(new)
 
 

@@ -87,6 +87,7 @@ async def test_a_promise_survives_a_restart_unless_an_older_release_has_run_sinc
     with closing(sqlite3.connect(tmp_path / "state.db")) as database, database:
         changed = database.execute("UPDATE meta SET value = value + 1 WHERE name = 'running_milliseconds'")
         assert changed.rowcount == 1
+        database.execute("INSERT INTO meta VALUES ('clock_reserve', 0)")  # as a release without checksums does
     async with Node(stored) as node:
         assert node.engine.store.promise.voters != promise.voters
 

@@ -77,7 +77,7 @@ def memory() -> Iterator[sqlite3.Connection]:
 
 # Round trips
 
-INSERT_ROW = f"INSERT INTO records VALUES ({', '.join('?' * len(schema.RECORD_COLUMNS))})"  # noqa: S608  constants
+INSERT_ROW = f"INSERT INTO records VALUES ({', '.join('?' * len(schema.RECORD_COLUMNS))}, NULL)"  # noqa: S608  constants
 any_stored = st.builds(StoredRecord, any_record, st.sampled_from(Area), st.none(), st.none())
 
 
@@ -545,7 +545,7 @@ def test_a_file_system_without_wal_support_is_reported() -> None:
 
 
 @pytest.mark.parametrize(
-    ("change", "why"), [("kind = 77", "77 is not a valid Kind"), ("value = CAST(x'ff' AS TEXT)", "Could not decode")]
+    ("change", "why"), [("kind = 77", "the checksum"), ("value = CAST(x'ff' AS TEXT)", "Could not decode")]
 )
 def test_a_row_that_no_version_writes_is_reported_as_damage(directory: Path, change: str, why: str) -> None:
     with contextlib.closing(sqlite3.connect(directory / files.DATABASE)) as connection, connection:

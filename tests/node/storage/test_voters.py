@@ -11,6 +11,7 @@ from gossip_grpc.core.model.voters import VoterSet
 
 OLDER_RELEASE_RAN = "UPDATE meta SET value = value + 1 WHERE name = 'running_milliseconds'"
 RESTORED = "UPDATE meta SET value = 1 WHERE name = 'restored'"
+UNSEAL = "INSERT INTO meta VALUES ('clock_reserve', 0)"  # as in each commit of a release without checksums
 
 
 @pytest.mark.parametrize("change", ["", OLDER_RELEASE_RAN, RESTORED], ids=["restart", "rollback", "restore"])
@@ -22,6 +23,7 @@ async def test_absent_voters_count_after_a_restart(tmp_path, change):
     database = next(path for path in tmp_path.iterdir() if path.read_bytes().startswith(b"SQLite"))
     with closing(sqlite3.connect(database, isolation_level=None)) as connection:
         connection.execute(change)
+        connection.execute(UNSEAL)
     for _ in range(2):
         async with Node(Config(**settings)) as node:
             assert (await node.status()).sync.has_majority == bool(change)

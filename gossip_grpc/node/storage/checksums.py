@@ -1,0 +1,69 @@
+"""Computes the checksums of stored rows. SQLite checks only the structure of a file, so a changed value would pass.
+
+The checksum of a record is the sum of its columns' digests, modulo a prime. An integer is its own digest, a float has
+that of its 64 bits, and text and bytes have their CRC-32. Unlike a hash of the encoded row, such a sum can be computed
+column by column, in loops that run in C, and columns that many rows share are added once.
+"""
+
+from __future__ import annotations
+
+from array import array
+from collections.abc import Iterable, Mapping, Sequence
+from itertools import repeat
+from typing import Any
+from zlib import crc32
+
+_MODULUS = 2**31 - 1
+"""A prime, so that no flipped bit of an integer cancels out. SQLite stores smaller numbers in four bytes."""
+
+_NULL_DIGEST, _BYTES_SEED = 0x4E554C4C, 0x424C4F42
+"""One bit of a row's header tells NULL from 0, and text from bytes, so their digests must differ."""
+
+_REAL_COLUMNS = frozenset({"since", "aging_since", "timer_end"})
+"""SQLite returns a float from these, even if it was given an integer."""
+
+
+def checksum_of(*fields: object) -> int:
+    """Return the checksum of one small row, which must have the types that SQLite returns."""
+    return crc32(ascii(fields).encode())
+
+
+def record_checksums(shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]]) -> list[int]:
+    """Return the checksum of each record, given the values that all share and their other columns.
+
+    A column that is in neither counts as NULL.
+    """
+    common = -_NULL_DIGEST * (len(shared) + len(columns))
+    common += sum(_digest(name, value) for name, value in shared.items())
+    digests = [_digests(name, column) for name, column in columns.items()]
+    return [sum(row, common) % _MODULUS for row in zip(*digests, strict=True)]
+
+
+def _digests(name: str, column: Sequence[Any]) -> Iterable[int]:
+    """Like `_digest` for each value, but several times as fast if all have the same type."""
+    types = set(map(type, column))
+    if types == {str}:
+        return map(crc32, map(str.encode, column))
+    if types == {bytes}:
+        return map(crc32, column, repeat(_BYTES_SEED))
+    if types == {float}:
+        return _float_bits(column)
+    if types == {int} and name not in _REAL_COLUMNS:
+        return column
+    return map(_digest, repeat(name), column)
+
+
+def _digest(name: str, value: Any) -> int:
+    if value is None:
+        return _NULL_DIGEST
+    if isinstance(value, str):
+        return crc32(value.encode())
+    if isinstance(value, bytes):
+        return crc32(value, _BYTES_SEED)
+    return _float_bits([value])[0] if name in _REAL_COLUMNS or isinstance(value, float) else int(value)
+
+
+def _float_bits(numbers: Sequence[float]) -> Sequence[int]:
+    bits = array("q", array("d", numbers).tobytes())
+    bits.byteswap()  # one bit of a row's header tells a float from the integer with the same bytes
+    return bits

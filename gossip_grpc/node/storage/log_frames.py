@@ -1,0 +1,55 @@
+"""Detects damage within a write-ahead log, whose format is at https://sqlite.org/fileformat2.html#walformat.
+
+SQLite takes the first frame with a wrong checksum for the end of the log, and silently drops all later commits. That is
+right for a commit that a crash has cut short. But a node begins a commit only when the last one is on disk, so an
+intact frame of a later commit proves that acknowledged writes would be lost.
+"""
+
+from __future__ import annotations
+
+import struct
+from collections.abc import Iterator
+from pathlib import Path
+from typing import IO
+
+_HEADER = struct.Struct(">4x4xI4x8s2I")  # the page size, the salt and the checksum
+_FRAME_HEADER = struct.Struct(">4xI8s2I")  # nonzero if the frame ends a commit, the salt and the checksum
+_PAGE_SIZES = [1 << bits for bits in range(9, 17)]
+
+
+def verify_log(log: Path) -> None:
+    """Raise ValueError if SQLite would drop completed commits from a log. A missing log passes."""
+    if not log.is_file():
+        return
+    with log.open("rb") as file:
+        header = file.read(_HEADER.size)
+        if len(header) < _HEADER.size or not any(header):  # a crash came before the first commit
+            return
+        page_bytes, _, *checksum = _HEADER.unpack(header)
+        if page_bytes not in _PAGE_SIZES or _extend_checksum([0, 0], header[:24], header) != checksum:
+            raise ValueError(f"the header of {log.name} has a wrong checksum")
+        has_ended = has_dropped_commit = False
+        for is_intact, ends_commit in _read_frames(file, header):
+            if is_intact and has_dropped_commit:
+                raise ValueError(f"a commit in {log.name} has a wrong checksum")
+            has_ended |= not is_intact
+            has_dropped_commit = has_ended and ends_commit
+
+
+def _read_frames(file: IO[bytes], header: bytes) -> Iterator[tuple[bool, bool]]:
+    """Yield for each frame whether it is an intact successor of the previous one, and whether it ends a commit."""
+    page_bytes, salt, *previous = _HEADER.unpack(header)
+    while len(frame := file.read(_FRAME_HEADER.size + page_bytes)) == _FRAME_HEADER.size + page_bytes:
+        pages_after_commit, frame_salt, *checksum = _FRAME_HEADER.unpack_from(frame)
+        content = frame[:8] + frame[_FRAME_HEADER.size :]
+        # SQLite reuses the file, and frames with another salt are left from before a checkpoint.
+        yield frame_salt == salt and _extend_checksum(previous, content, header) == checksum, pages_after_commit > 0
+        previous = checksum
+
+
+def _extend_checksum(checksum: list[int], content: bytes, header: bytes) -> list[int]:
+    low, high = checksum
+    for first, second in struct.iter_unpack(">2I" if header[3] & 1 else "<2I", content):
+        low += first + high
+        high += second + low
+    return [low & 0xFFFFFFFF, high & 0xFFFFFFFF]

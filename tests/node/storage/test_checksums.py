@@ -1,0 +1,192 @@
+"""A flipped bit in a database, its log, a backup or a journal is either reported, or changes nothing that is read."""
+
+from __future__ import annotations
+
+import random
+import shutil
+import sqlite3
+import time
+from contextlib import closing
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.client import Item
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.node.storage import backups, files, integrity, log_frames
+from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
+from gossip_grpc.node.storage.journal import Journal, JournalError, Row, Selection
+from gossip_grpc.node.storage.writer import Storage
+from tests.support.nodes import config
+from tests.support.processes import DEADLINE
+
+FLIPS = [40, pytest.param(1_500, marks=pytest.mark.long)]
+
+
+@pytest.fixture
+async def stored(tmp_path):
+    """The folders `stopped` and `killed`, and `backup.db`, with every kind of data."""
+    async with Node(config("a", data_dir=str(tmp_path / "stopped"))) as node:
+        await node.kv.put_many({f"key/{number}": f"account {number}" for number in range(40)})
+        await node.kv.put_many([Item(f"ttl/{number}", bytes([number]), 3600) for number in range(20)])
+        await node.kv.put_many({"large": "x" * 3_000, "empty": ""})
+        await node.kv.delete("key/0")
+        await node.counter.add("stock", 7)
+        await node.set.add("admins", "ann")
+        shutil.copytree(tmp_path / "stopped", tmp_path / "killed", ignore=shutil.ignore_patterns("*-shm", "lock"))
+    shutil.move(backups.copy_database(tmp_path / "stopped" / files.DATABASE), tmp_path / "backup.db")
+    return tmp_path
+
+
+def flipped(content, count, end=None):
+    """Yield copies with one flipped bit each. Unused space is all zeros, and is mostly left out."""
+    rng = random.Random(2)
+    offsets = [offset for offset in range(end or len(content)) if any(content[max(offset - 4, 0) : offset + 4])]
+    for offset in rng.choices(offsets, k=count):
+        yield content[:offset] + bytes([content[offset] ^ 1 << rng.randrange(8)]) + content[offset + 1 :]
+
+
+async def load(directory):
+    """Return all that a starting node reads from its directory."""
+    storage = Storage(directory, "default", "a")
+    state = storage.open(1, 0.0)
+    await storage.close()
+    return state, storage.voters, storage.promise, storage.confirmations, storage.event_horizon
+
+
+def execute(directory, script):
+    with closing(sqlite3.connect(directory / files.DATABASE)) as connection:
+        connection.executescript(script)
+
+
+@pytest.mark.parametrize("flips", FLIPS)
+async def test_a_node_loads_its_exact_state_or_does_not_start(stored, flips):
+    directory = stored / "stopped"
+    expected, rejected = await load(directory), 0
+    for content in flipped((directory / files.DATABASE).read_bytes(), flips):
+        (directory / files.DATABASE).write_bytes(content)
+        try:
+            assert await load(directory) == expected
+        except ConfigError:
+            rejected += 1
+    assert rejected > flips // 3
+
+
+@pytest.mark.parametrize("flips", FLIPS)
+async def test_a_backup_has_its_exact_records_or_is_rejected(stored, flips):
+    backup = stored / "backup.db"
+
+    def read():
+        return backups.inspect(backup), list(backups.read_stored_records(backup))
+
+    expected, rejected = read(), 0
+    for content in flipped(backup.read_bytes(), flips):
+        backup.write_bytes(content)
+        try:
+            assert read() == expected
+        except ConfigError:
+            rejected += 1
+    assert rejected > flips // 3
+
+
+async def test_the_error_for_a_changed_value_names_the_remedy(stored):
+    for path in (stored / "backup.db", stored / "stopped" / files.DATABASE):
+        path.write_bytes(path.read_bytes().replace(b"account 17", b"account 57"))
+    with pytest.raises(ConfigError, match=r"is damaged \(the checksum of a record.*syncs its state from its peers"):
+        await load(stored / "stopped")
+    with pytest.raises(ConfigError, match=r"is damaged .*copy the backup again"):
+        backups.restore(stored / "backup.db", stored / "new")
+    assert not (stored / "new").exists()
+
+
+async def test_damage_before_the_last_commit_of_a_log_is_reported(stored):
+    log = files.wal_path(stored / "killed" / files.DATABASE)
+    content = log.read_bytes()
+    for damaged in flipped(content, 40, end=len(content) // 2):
+        log.write_bytes(damaged)
+        with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
+            await load(stored / "killed")
+    with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
+        backups.restore(stored / "killed" / files.DATABASE, stored / "new")
+
+
+async def test_a_commit_that_a_crash_has_cut_short_is_no_damage(stored):
+    log = files.wal_path(stored / "killed" / files.DATABASE)
+    content = log.read_bytes()
+    for torn in (content[:-700], content[:-1_500] + bytes(300) + content[-1_200:], bytes(4_096), b""):
+        log.write_bytes(torn)
+        log_frames.verify_log(log)
+
+
+ROLLBACK = """
+REPLACE INTO records (origin, sequence, kind, area, clock, key, value)
+    SELECT origin, sequence, kind, area, clock, key, 'rewritten' FROM records WHERE key = 'key/1';
+UPDATE origins SET floor = floor + 1;
+REPLACE INTO meta VALUES ('clock_reserve', 5), ('sequence_reserve', 1000), ('confirmations', '[[], []]');
+"""
+"""What a release without checksums does to a database that has them."""
+
+
+async def test_rows_from_a_rollback_are_accepted_and_get_checksums(stored):
+    directory = stored / "stopped"
+    execute(directory, ROLLBACK)
+    backups.restore(directory / files.DATABASE, stored / "restored")
+    for each in (directory, directory, stored / "restored"):
+        assert "rewritten" in [record.content for record in (await load(each))[0].plain_values]
+    execute(directory, "UPDATE records SET value = 'sewritten' WHERE key = 'key/1'")
+    with pytest.raises(ConfigError, match="checksum of a record"):
+        await load(directory)
+
+
+async def test_rows_that_a_rollback_has_not_rewritten_are_still_verified(stored):
+    execute(stored / "stopped", ROLLBACK)
+    execute(stored / "stopped", "UPDATE records SET value = 'other' WHERE key = 'key/2'")
+    with pytest.raises(ConfigError, match="checksum of a record"):
+        backups.inspect(stored / "stopped")
+    with pytest.raises(ConfigError, match="checksum of a record"):
+        await load(stored / "stopped")
+
+
+async def test_a_database_gets_its_checksums_in_several_commits(stored, monkeypatch):
+    execute(stored / "stopped", "UPDATE records SET checksum = NULL; REPLACE INTO meta VALUES ('clock_reserve', 5)")
+    monkeypatch.setattr(integrity, "BATCH_SIZE", 7)
+    assert len((await load(stored / "stopped"))[0].plain_values) == 41
+
+
+def test_the_checksums_of_stored_rows_never_change():
+    columns = {"key": ["k", "é"], "value": [b"v", None], "timer_end": [1.5, 2], "first": [-1, b"\x01" * 16]}
+    assert record_checksums({"origin": 1}, columns) == [1957505429, 675241536]
+    assert checksum_of(1, "é", "[]") == 927282926
+
+
+def read_journal(path, rows=()):
+    journal = Journal(path, max_bytes=1 << 20, retention=3600, position="same", node_id="a")
+    try:
+        for row in rows:
+            journal.append(row)
+        return journal.read(Selection("k", False, True, 0.0, ("", b""), b"\x00", 1_000, 1 << 30)).result(DEADLINE)
+    finally:
+        journal.close("same").result(DEADLINE)
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("flips", FLIPS)
+def test_a_journal_returns_its_exact_rows_or_reports_the_loss(tmp_path, flips):
+    path = tmp_path / "history.db"
+    rows = [Row("k", bytes([number]), time.time(), True, b"author", b"version", b"value" * 9) for number in range(30)]
+    expected, reported = read_journal(path, rows), 0
+    assert expected.rows == rows
+    for content in flipped(path.read_bytes(), flips):
+        path.write_bytes(content)
+        try:
+            assert read_journal(path) == expected
+        except JournalError:
+            reported += 1
+    assert reported > flips // 3
+
+
+async def test_a_node_names_the_sqlite_that_it_needs(tmp_path, monkeypatch):
+    monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 24, 0))
+    for settings in ({"data_dir": str(tmp_path)}, {"history_prefixes": "*"}):
+        with pytest.raises(ConfigError, match=r"needs SQLite 3\.25 or newer"):
+            await Node(config(**settings)).start()
