@@ -23,8 +23,9 @@ const (
 )
 
 var (
-	hostPattern = regexp.MustCompile(`^([\w.-]+|\[[\w:.%-]+\])(?::(\d+))?$`)
-	srvPattern  = regexp.MustCompile(`^srv:(?://(?:([\d.]+|\[[[:xdigit:]:.]+\])(?::(\d+))?/|/)?)?([\w.-]+)$`)
+	hostPattern      = regexp.MustCompile(`^([\w.-]+|\[[\w:.%-]+\])(?::(\d+))?$`)
+	tlsSchemePattern = regexp.MustCompile(`(?i)^(https|grpcs)://`)
+	srvPattern       = regexp.MustCompile(`^srv:(?://(?:([\d.]+|\[[[:xdigit:]:.]+\])(?::(\d+))?/|/)?)?([\w.-]+)$`)
 )
 
 // target is one node's address. Priority, weight and lot order the addresses of an SRV name.
@@ -60,6 +61,15 @@ func parseAddress(address string) (*addressSource, error) {
 		return &addressSource{srvName: match[3], resolver: resolver}, nil
 	}
 	return nil, fmt.Errorf("gossip: the address %q is not HOST:PORT, unix:/PATH or srv:NAME", address)
+}
+
+// isLocal reports whether an address is on this machine. It resolves no name, because the records may change.
+func isLocal(address string) bool {
+	match := hostPattern.FindStringSubmatch(address)
+	if match == nil {
+		return strings.HasPrefix(address, "unix:/")
+	}
+	return strings.EqualFold(match[1], "localhost") || net.ParseIP(strings.Trim(match[1], "[]")).IsLoopback()
 }
 
 func isPort(text string) bool {

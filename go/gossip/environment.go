@@ -13,7 +13,7 @@ import (
 
 // The syntax follows gossip_grpc/common/parsing.py. The tests of both languages read testdata/environment.json.
 
-var urlPartsPattern = regexp.MustCompile(`(?i)^(https?|grpcs?|tcp)://|/$`)
+var urlPartsPattern = regexp.MustCompile(`(?i)^(http|grpc|tcp)://|/$`)
 
 // readEnvironment returns the settings of Connect. GOSSIP_ADDRESS applies if no addresses are given.
 func readEnvironment(addresses []string) (Config, *credentialSource, error) {
@@ -31,20 +31,32 @@ func readEnvironment(addresses []string) (Config, *credentialSource, error) {
 		slog.Warn("gossip: using GOSSIP_TOKEN, although Python clients would use GOSSIP_TOKEN_FILE; set only one of them")
 		files.tokenFile = ""
 	}
-	switch value := readVariable("PIPELINING"); strings.ToLower(value) {
-	case "", "on", "true", "yes", "1":
-	case "off", "false", "no", "0":
-		config.DisablePipelining = true
-	default:
-		return config, nil, fmt.Errorf("gossip: GOSSIP_PIPELINING is %q; set it to on or off", value)
+	isPipelined, pipeliningErr := readSwitch("PIPELINING", true)
+	isInsecure, insecureErr := readSwitch("INSECURE", false)
+	config.DisablePipelining, config.Insecure = !isPipelined, isInsecure
+	err := errors.Join(pipeliningErr, insecureErr)
+	if err != nil {
+		return config, nil, err
 	}
-	var err error
 	if files.caFile != "" || files.certFile != "" {
 		config.TLS, err = files.loadTLS()
 	} else if readVariable("CLUSTER_KEY_FILE") != "" {
 		err = errors.New("gossip: this client cannot use GOSSIP_CLUSTER_KEY_FILE; set GOSSIP_TLS_CA, and either GOSSIP_TOKEN or GOSSIP_TLS_CERT and GOSSIP_TLS_KEY")
 	}
 	return config, files, err
+}
+
+func readSwitch(name string, unset bool) (bool, error) {
+	switch value := readVariable(name); strings.ToLower(value) {
+	case "":
+		return unset, nil
+	case "on", "true", "yes", "y", "1":
+		return true, nil
+	case "off", "false", "no", "n", "0":
+		return false, nil
+	default:
+		return false, fmt.Errorf("gossip: GOSSIP_%s is %q; set it to on or off", name, value)
+	}
 }
 
 // readVariable returns the value of GOSSIP_<name>.
@@ -64,6 +76,7 @@ func unquote(text string) string {
 }
 
 // splitAddresses splits a list, and strips the URL scheme and trailing slash that are often pasted with an address.
+// A scheme that means TLS stays.
 func splitAddresses(list string) []string {
 	var addresses []string
 	for _, item := range strings.FieldsFunc(list, func(r rune) bool { return r == ',' || r == ';' || unicode.IsSpace(r) }) {

@@ -195,4 +195,5 @@ func (m callMetadata) GetRequestMetadata(context.Context, ...string) (map[string
 }
 
 // RequireTransportSecurity is false, because a node may check tokens on loopback or a Unix socket without TLS.
+// newClient has checked the addresses.
 func (callMetadata) RequireTransportSecurity() bool { return false }

@@ -12,6 +12,9 @@ import (
 	"time"
 	"unicode/utf8"
 
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
 
@@ -59,6 +62,9 @@ func Payload(data []byte) *gossipv1.Value {
 // A member's failure is an answer, not an error. Ask never retries, because that would run the handlers again. After an
 // error, the result has the answers so far.
 func (c *Client) Ask(ctx context.Context, query *Query, onAnswer func(*Answer)) (QueryResult, error) {
+	if ids, tags := query.GetNodeIds(), query.GetTags(); ids != nil && len(ids) == 0 || tags != nil && len(tags) == 0 {
+		return QueryResult{}, withEffect(status.Error(codes.InvalidArgument, "gossip: NodeIds or Tags is empty; give it a value, or leave it nil to ask all"), false)
+	}
 	ctx, cancel := context.WithTimeout(ctx, max(cmp.Or(query.GetTimeout().AsDuration(), defaultQueryTimeout), 0)+resultGrace)
 	defer cancel()
 	var result QueryResult

@@ -41,3 +41,13 @@ func TestQueryReportsEachMembersOutcome(t *testing.T) {
 		t.Fatal(err)
 	}
 }
+
+func TestAnEmptySelectionAsksNobody(t *testing.T) {
+	t.Parallel()
+	_, client := startCluster(t, 1)
+	for _, query := range []*gossip.Query{{Name: "reboot", NodeIds: []string{}}, {Name: "reboot", Tags: map[string]string{}}} {
+		if result, err := client.Ask(bounded(t), query, nil); err == nil || len(result.Answers) > 0 {
+			t.Error(query, result, err)
+		}
+	}
+}

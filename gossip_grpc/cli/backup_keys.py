@@ -16,6 +16,7 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.client import Item
+from gossip_grpc.client.arguments import MIN_TTL
 from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Record
@@ -74,7 +75,7 @@ class BackupReader:
         if not isinstance(content, Lease):
             return Item(key, content)
         ttl = content.expires_at / 1000 - time.time() if content.expires_at else None
-        if ttl is not None and ttl <= 0:
+        if ttl is not None and ttl < MIN_TTL:
             self._skipped["whose TTL has ended"] += 1
         elif content.node_bound:  # a write would bind it to the wrong node
             self._skipped["bound to a node, which only its application can write again"] += 1

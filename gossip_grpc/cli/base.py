@@ -64,6 +64,11 @@ _ADVICE: dict[type[GossipError], str] = {
 }
 """Hints for errors that did not come from a node."""
 
+EMPTY_ARGUMENT = "it is empty. Give it a value, or omit it"
+
+_MAY_BE_EMPTY = frozenset({"value", "payload", "elements", "zone_of_members"})
+"""The parameters for which an empty text is data, or selects something other than everything."""
+
 _NEGATIVE_NUMBER = re.compile(r"-\.?\d")
 
 _SECURITY_OPTIONS = {
@@ -126,7 +131,10 @@ class CaseInsensitiveChoice(click.Choice):  # type: ignore[type-arg]  # not gene
 
 def split_list_option(_: click.Context, __: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
     """Flatten a repeatable option whose values may be comma-separated lists."""
-    return tuple(item for text in given for item in parsing.split_list(text))
+    lists = [parsing.split_list(text) for text in given]
+    if not all(lists):
+        raise click.BadParameter(EMPTY_ARGUMENT)
+    return tuple(item for items in lists for item in items)
 
 
 def fail(*messages: str, code: int = EXIT_FAILURE) -> NoReturn:
@@ -177,6 +185,7 @@ class SharedOptions:
     tls_key: str | None = None
     tls_name: str | None = None
     token_file: str | None = None
+    insecure: bool = False
     given: set[str] = field(default_factory=set)
     """The options that came from the command line rather than the environment."""
 
@@ -240,7 +249,7 @@ class SharedOptions:
         if self.security is not None:
             arguments["security"] = self.security
         if self.token:
-            arguments["token"] = self.token
+            arguments |= {"token": self.token, "insecure": self.insecure}
         return arguments
 
 
@@ -311,21 +320,19 @@ def node_options(*, hidden: bool = False) -> Callable[[F], F]:
             )
             for name, text in _SECURITY_OPTIONS.items()
         ),
+        shared(
+            "--insecure",
+            is_flag=True,
+            envvar="GOSSIP_INSECURE",
+            help="Allow plaintext between machines, even for a token.  [env: GOSSIP_INSECURE]",
+        ),
         output_option(hidden=hidden),
     )
-
-
-def reject_empty(ctx: click.Context, parameter: click.Parameter, text: str | None) -> str | None:
-    """Reject an empty option value, which often comes from an unset shell variable."""
-    if text == "" and ctx.get_parameter_source(parameter.name or "") is ParameterSource.COMMANDLINE:
-        raise click.BadParameter("it is empty. Give it a value, or omit the option")
-    return text
 
 
 request_id_option = click.option(
     "--request-id",
     metavar="ID",
-    callback=reject_empty,
     help="Idempotency key: commands with the same ID take effect once, on any node.  [default: random]",
 )
 
@@ -398,9 +405,29 @@ class Command(click.Command):
             else:
                 arguments.append(arg)
         try:
+            _reject_empty_arguments(ctx, [*options, "--", *arguments])
             return super().parse_args(ctx, [*options, "--", *arguments])
         except click.NoSuchOption as error:
             raise _explain_option(ctx, error.option_name, options) from None
+
+
+def _reject_empty_arguments(ctx: click.Context, args: list[str]) -> None:
+    """Reject an empty name or selector. It usually comes from an unset shell variable, and must never mean "all".
+
+    This concerns the commands that read a cluster's data. An empty flag of a node turns a setting off.
+    """
+    if "" not in args and not any(arg.endswith("=") for arg in args):
+        return
+    if not any(parameter.name == "address" for parameter in ctx.command.params) and ctx.command.name != "inspect":
+        return
+    given, _, _ = ctx.command.make_parser(ctx).parse_args(list(args))
+    for parameter in ctx.command.params:
+        name = str(parameter.name)
+        if not parameter.expose_value or name in _MAY_BE_EMPTY:
+            continue
+        words = found if isinstance(found := given.get(name), list | tuple) else [found]
+        if "" in (words[:1] if name == "command" else words):  # the arguments of a user's command are its own
+            raise click.BadParameter(EMPTY_ARGUMENT, ctx, parameter)
 
 
 def _name_command(ctx: click.Context) -> str:
@@ -448,6 +475,7 @@ class CommandGroup(click.Group):
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         try:
+            _reject_empty_arguments(ctx, args)
             return super().parse_args(ctx, list(args))
         except click.NoSuchOption as error:
             raise _explain_option(ctx, error.option_name, args) from None

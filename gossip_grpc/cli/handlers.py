@@ -16,6 +16,7 @@ from typing import TYPE_CHECKING, TypeVar
 import click
 
 from gossip_grpc.cli.base import (
+    EMPTY_ARGUMENT,
     WAIT_DURATION,
     CaseInsensitiveChoice,
     Command,
@@ -43,6 +44,8 @@ T = TypeVar("T")
 
 def parse_tag_pairs(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:
     """Parse NAME=VALUE arguments."""
+    if not all(map(str.strip, given)):
+        raise click.BadParameter(EMPTY_ARGUMENT, ctx, parameter)
     try:
         return Tags().from_flags(given)
     except ValueError as error:

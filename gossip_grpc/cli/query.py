@@ -72,7 +72,7 @@ def ask(
     with settings.client() as client:
         print_answer = _print_json_answer if settings.json else _print_answer
         result = client.query.ask(
-            name, content, nodes=names or None, tags=tags, timeout=settings.timeout, on_answer=print_answer
+            name, content, nodes=names or None, tags=tags or None, timeout=settings.timeout, on_answer=print_answer
         )
     _print_summary(result, as_json=settings.json)
     ctx.exit(0 if result.ok else EXIT_INCOMPLETE)

@@ -10,7 +10,7 @@ from typing import Any, TypeVar
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_USAGE, combine_options, fail, reject_empty, warn
+from gossip_grpc.cli.base import EXIT_USAGE, combine_options, fail, warn
 from gossip_grpc.errors import GossipError
 
 _MAX_EXAMPLE_KEYS = 3
@@ -23,7 +23,6 @@ keys_or_prefix = combine_options(
     click.option(
         "--prefix",
         metavar="TEXT",
-        callback=reject_empty,
         help="Select all keys with this prefix, after confirmation.",
     ),
     click.option("--yes", is_flag=True, help="With --prefix: do not ask for confirmation."),

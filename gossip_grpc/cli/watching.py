@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Protocol, TypeVar
 import click
 
 from gossip_grpc.cli import show, times
-from gossip_grpc.cli.base import combine_options, reject_empty
+from gossip_grpc.cli.base import combine_options
 from gossip_grpc.errors import GossipError
 
 if TYPE_CHECKING:
@@ -61,9 +61,7 @@ def _warn_about_pattern(_: click.Context, __: click.Parameter, prefix: str) -> s
     return prefix
 
 
-resume_option = click.option(
-    "--resume", metavar="TOKEN", default="", callback=reject_empty, help="Continue after the event with this token."
-)
+resume_option = click.option("--resume", metavar="TOKEN", default="", help="Continue after the event with this token.")
 watch_options = combine_options(click.argument("prefix", default="", callback=_warn_about_pattern), resume_option)
 
 

@@ -54,7 +54,6 @@ def _parse_listen(_: click.Context, __: click.Parameter, text: str) -> addresses
     default="",
     help="CA that verifies the other side of xDS connections. A server with it requires client certificates.",
 )
-@click.option("--insecure", is_flag=True, help="Allow plaintext on an address that other machines can reach.")
 @click.option("--print-bootstrap", is_flag=True, help="Print a client's bootstrap file and exit.")
 @click.option("--zone", default="", help="With --print-bootstrap: the client prefers this zone.  [env: GOSSIP_ZONE]")
 @node_options()
@@ -65,7 +64,6 @@ def xds(
     xds_tls_cert: str,
     xds_tls_key: str,
     xds_tls_ca: str,
-    insecure: bool,
     print_bootstrap: bool,
     zone: str,
 ) -> None:
@@ -91,7 +89,7 @@ def xds(
         raise click.UsageError("--zone needs --print-bootstrap, because each client reports its own zone.")
     if xds_tls_ca and not xds_tls_cert:
         raise click.UsageError("--xds-tls-ca needs --xds-tls-cert and --xds-tls-key.")
-    if not (listen.is_loopback or xds_tls_cert or insecure):
+    if not (listen.is_loopback or xds_tls_cert or settings.insecure):
         fail(
             f"{listen} is reachable from other machines, but TLS is not configured. Listen on 127.0.0.1, pass "
             "--xds-tls-cert and --xds-tls-key, or use --insecure on a trusted network",

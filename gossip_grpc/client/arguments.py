@@ -6,12 +6,11 @@ The node validates values and limits, because they depend on its configuration. 
 from __future__ import annotations
 
 import json
-import sys
-import warnings
 from collections.abc import Mapping
+from datetime import timedelta
 from functools import lru_cache
 from math import inf
-from traceback import walk_stack
+from typing import cast
 
 from google.protobuf.duration_pb2 import Duration
 
@@ -24,6 +23,9 @@ from gossip_grpc.common.arguments import check_timeout as check_timeout
 from gossip_grpc.common.arguments import invalid_argument as invalid_argument
 from gossip_grpc.common.arguments import to_milliseconds
 from gossip_grpc.gen.gossip.v1 import common_pb2
+
+MIN_TTL = 0.001
+"""The shortest TTL in seconds. Rounding to milliseconds would hide a shorter one from the node."""
 
 _DURABILITIES: dict[str, common_pb2.Durability.ValueType] = {
     Durability.MEMORY: common_pb2.DURABILITY_MEMORY,
@@ -72,30 +74,13 @@ def encode_ttl(field: str, given: object) -> Duration | None:
 
 
 def encode_expiry(field: str, given: object) -> Duration | None:
-    """Encode the TTL of stored data.
-
-    None means no expiry. So does 0, with a warning, as it is usually a rounded TTL.
-    """
+    """Encode the TTL of stored data. None means no expiry."""
     if given is None:
         return None
-    if (duration := encode_ttl(field, given)) is None:
-        message = "ttl=0 means that the value never expires; pass ttl=None for that, or a ttl above 0"
-        warnings.warn(message, FutureWarning, stacklevel=_application_stacklevel())
+    duration = encode_ttl(field, given)
+    if (given.total_seconds() if isinstance(given, timedelta) else cast("float", given)) < MIN_TTL:
+        raise invalid_argument(field, f"is {given} s; give at least {MIN_TTL} s, or None for no expiry")
     return duration
-
-
-def encode_instance_ttl(given: object) -> Duration | None:
-    """Encode the TTL of a service instance. 0 means the node's default, with a warning as in `encode_expiry`."""
-    if (duration := encode_ttl("ttl", given)) is None:
-        message = "ttl=0 registers the instance for the default of 30 seconds; pass a ttl of 1 or more, or deregister"
-        warnings.warn(message, FutureWarning, stacklevel=_application_stacklevel())
-    return duration
-
-
-def _application_stacklevel() -> int:
-    """The `stacklevel` with which the caller's warning points at the first frame outside this package."""
-    packages = (frame.f_globals.get("__name__", "").partition(".")[0] for frame, _ in walk_stack(sys._getframe(1)))  # noqa: SLF001  documented
-    return next((level for level, package in enumerate(packages, 1) if package != "gossip_grpc"), 1)
 
 
 def encode_duration(field: str, given: object) -> Duration:

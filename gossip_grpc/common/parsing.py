@@ -180,11 +180,26 @@ def match_choice(text: str, words: Iterable[str]) -> str | None:
 
 
 def normalize_address(text: str) -> str:
-    """Strip the URL scheme and trailing slash that are often pasted with an address."""
+    """Strip the URL scheme and trailing slash that are often pasted with an address. A scheme that means TLS stays."""
     text = unquote(text)
     if text[:5].lower() == "unix:":
         return f"unix:{text[5:]}"
-    return re.sub(r"^(https?|grpcs?|tcp)://|/$", "", text, flags=re.IGNORECASE)
+    return re.sub(r"^(http|grpc|tcp)://|/$", "", text, flags=re.IGNORECASE)
+
+
+def strip_tls_scheme(address: str) -> str:
+    """Return an address without `https://` or `grpcs://`."""
+    return re.sub(r"^(https|grpcs)://", "", address, flags=re.IGNORECASE)
+
+
+def is_loopback(host: str) -> bool:
+    """Whether a host is `localhost` or a loopback address. No name is resolved, because its records may change."""
+    from ipaddress import ip_address  # noqa: PLC0415  a short command does not need it
+
+    try:
+        return host.lower() == "localhost" or ip_address(host).is_loopback
+    except ValueError:
+        return False
 
 
 def nearest_name(name: str, known: Iterable[str]) -> str:

@@ -332,5 +332,5 @@ async def test_counters_are_reset_and_sets_cleared_in_the_same_way(full: Node) -
 async def test_an_interrupted_deletion_of_several_keys_says_how_far_it_came(
     full: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    code, said = await run(full, "kv", "delete", "x/1", "", "x/2")
+    code, said = await run(full, "kv", "delete", "x/1", "x" * 5000, "x/2")
     assert (code, "; 1 key deleted before)" in said) == (2, True), said

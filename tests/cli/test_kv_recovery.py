@@ -97,7 +97,7 @@ async def test_a_backup_restores_a_prefix_with_its_bytes_and_ttls(tmp_path, has_
         assert await read_all(node) == {**damaged, "x/bytes": b"\xff", "x/text": "t"}
         assert (await node.kv.get("x/ttl")).expires_at == pytest.approx(expires_at, abs=30)
 
-        piped = await command(node, "load", "-", "--prefix", "", given=(tmp_path / "monday.db").read_bytes())
+        piped = await command(node, "load", "-", "--all", given=(tmp_path / "monday.db").read_bytes())
         assert (piped.stdout, (await node.kv.get("y")).value) == ("5 entries written\n", "old")
 
 

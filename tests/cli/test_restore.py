@@ -121,7 +121,7 @@ async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: P
             done = restore(file, tmp_path / "new", given)
             assert (done.exit_code, "state.db-wal" in done.stderr, (tmp_path / "new").exists()) == (2, True, False)
     async with Node(config()) as other:
-        load = [*CLI, "kv", "load", str(copy), "--prefix", "", "--address", other.client_address]
+        load = [*CLI, "kv", "load", str(copy), "--all", "--address", other.client_address]
         done = await asyncio.to_thread(subprocess.run, load, capture_output=True, text=True)
         assert (done.returncode, "state.db-wal" in done.stderr) == (2, True)
         done = await asyncio.to_thread(subprocess.run, [*load, "--without-log"], capture_output=True, text=True)

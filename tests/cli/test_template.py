@@ -20,7 +20,8 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.cli.template_output import COMMAND_TIMEOUT, OutputFile
-from gossip_grpc.cli.template_rendering import TemplateError
+from gossip_grpc.cli.template_rendering import TemplateError, compile_template
+from gossip_grpc.cli.template_sources import TemplateSources
 from tests.integrations.test_xds_clients import ROOT, require_tools
 from tests.node.web.test_http import ask
 from tests.support.nodes import config, until, wait_until
@@ -372,3 +373,10 @@ def test_the_documented_check_accepts_only_a_valid_nginx_fragment(tmp_path: Path
     file.write("upstream web { server 127.0.0.1:1 down; }")
     with pytest.raises(TemplateError, match="keeping the old file"):
         file.write("upstream web {}")
+
+
+@pytest.mark.parametrize("call", ['service("")', 'service(key("unset"))', 'service("web", "")', 'keys("")'])
+def test_an_empty_name_in_a_template_selects_nothing(tmp_path, call):
+    (source := tmp_path / "in.j2").write_text(f"{{{{ {call} }}}}")
+    with pytest.raises(ValueError, match="has an empty"):
+        compile_template(source, TemplateSources(None).functions)()

@@ -12,7 +12,7 @@ from dataclasses import replace
 
 import pytest
 
-from gossip_grpc import Node
+from gossip_grpc import InvalidArgumentError, Node
 from gossip_grpc.cli import history_coverage, undo
 from gossip_grpc.cli.history_coverage import find_uncovered
 from gossip_grpc.cli.times import PastTimeType, format_time
@@ -164,18 +164,28 @@ async def test_one_key_does_not_get_an_older_value_in_place_of_a_lost_one(was_de
         assert await read_all(node) == {"k": "older"}
 
 
-async def test_one_key_gets_its_exact_expiry_time_on_request():
+async def test_one_key_gets_its_expiry_time_back_and_never_becomes_permanent():
     async with Node(config(history_prefixes="*")) as node:
         await node.kv.put("k", "right", ttl=600)
         before = await node.kv.get("k")
-        for options, expiry in (["--with-expiry"], before.expires_at), ([], None):
-            await node.kv.put("k", "wrong")
-            done, entry = await command(node, "restore", "k", *options), await node.kv.get("k")
-            assert (entry.value, entry.expires_at, "--with-expiry" in done.stderr) == ("right", expiry, not options)
+        await node.kv.put("k", "wrong")
+        await command(node, "restore", "k")
+        assert ((entry := await node.kv.get("k")).value, entry.expires_at) == ("right", before.expires_at)
+        await node.kv.put("k", "wrong")
+        await node.kv.restore((await node.kv.history("k"))[1])
+        assert (await node.kv.get("k")).expires_at == pytest.approx(before.expires_at, abs=5)
+
+        await node.kv.put("k", "bound", node_bound=True)
+        await node.kv.put("k", "wrong")
+        assert "bound to its node" in (await command(node, "restore", "k")).stderr
         await node.kv.put("k", "brief", ttl=0.01)
         await node.kv.put("k", "live")
         await asyncio.sleep(0.02)  # beyond the TTL
-        failed = await command(node, "restore", "k", "--with-expiry")
+        failed = await command(node, "restore", "k")
+        for version in await node.kv.history("k"):
+            if version.value in ("brief", "bound"):
+                with pytest.raises(InvalidArgumentError, match="a lifetime of your choice"):
+                    await node.kv.restore(version)
         assert (failed.exit_code, await read_all(node)) == (1, {"k": "live"})
 
 

@@ -18,10 +18,10 @@ async def test_a_mapping_of_service_tags_keeps_its_values() -> None:
         assert not await node.resolve("web", tags={"team": "db"})
 
 
-async def test_renew_warns_about_a_ttl_of_zero() -> None:
+async def test_renew_rejects_a_ttl_of_zero() -> None:
     async with Node(config()) as node:
-        with pytest.warns(FutureWarning, match="default of 30 seconds"):
-            assert (await node.renew("web", 80, ttl=0)).ttl_seconds == 30
+        with pytest.raises(InvalidArgumentError, match="ttl is 0 s"):
+            await node.renew("web", 80, ttl=0)
 
 
 @pytest.mark.parametrize(

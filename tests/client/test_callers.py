@@ -361,13 +361,15 @@ async def test_a_value_does_not_expire_by_default(api: Any) -> None:
     assert [entry.expires_at for entry in await (await api.kv.list()).rest()] == [None, None]
 
 
-async def test_a_ttl_of_zero_means_no_expiry_and_warns(api: Any) -> None:
-    with pytest.warns(FutureWarning, match="ttl=0 means that the value never expires"):
-        await api.kv.put("k", "v", ttl=0)
-    with pytest.warns(FutureWarning, match="ttl=0") as warned:
-        await api.kv.put_many([Item("item", "v", ttl=timedelta(0))])
-    assert "/gossip_grpc/" not in warned[0].filename
-    assert [entry.expires_at for entry in await (await api.kv.list()).rest()] == [None, None]
+async def test_a_ttl_of_zero_is_rejected(api: Any) -> None:
+    for write in (
+        lambda: api.kv.put("k", "v", ttl=0),
+        lambda: api.kv.create("k", "v", ttl=0.0),
+        lambda: api.kv.put_many([Item("item", "v", ttl=timedelta(0))]),
+    ):
+        with pytest.raises(InvalidArgumentError, match=r"at least 0\.001 s, or None"):
+            await write()
+    assert await (await api.kv.list()).rest() == []
 
 
 async def test_arguments_that_cannot_work_are_rejected_at_once(api: Any) -> None:

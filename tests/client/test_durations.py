@@ -30,24 +30,19 @@ TINY = (5e-324, 1e-10, 1e-4)
 HUGE = (2**31, 1e10, 2**53 - 1, 2**63, sys.float_info.max, 10**400)
 
 
-async def wait_until_empty(read: Any) -> None:
-    while await read():  # noqa: ASYNC110  there is no event to wait for
-        await asyncio.sleep(0.001)
-
-
 @pytest.mark.parametrize("kind", CALLERS)
 async def test_a_stored_duration_never_becomes_forever_or_the_default(kind: type) -> None:
     async with running(kind, config()) as caller, asyncio.timeout(DEADLINE):
         api = caller.api
         with_minimum = [
+            lambda seconds: api.kv.put("key", "value", ttl=seconds),
+            lambda seconds: api.kv.put_many([Item("item", "value", ttl=seconds)]),
+            lambda seconds: api.set.add("set", "element", ttl=seconds),
             lambda seconds: api.renew("web", 80, ttl=seconds),
             lambda seconds: api.renew("web", 80, check=Check(f"tcp://{closed_port()}", interval=seconds)),
             lambda seconds: api.renew("web", 80, check=Check(f"tcp://{closed_port()}", timeout=seconds)),
         ]
         rounded_up = [
-            lambda seconds: api.kv.put("key", "value", ttl=seconds),
-            lambda seconds: api.kv.put_many([Item("item", "value", ttl=seconds)]),
-            lambda seconds: api.set.add("set", "element", ttl=seconds),
             lambda seconds: api.counter.add("hits", window=seconds),
             lambda seconds: api.counter.add("hits", window=1, keep=seconds),
             lambda seconds: api.counter.get("hits", window=seconds),
@@ -64,9 +59,6 @@ async def test_a_stored_duration_never_becomes_forever_or_the_default(kind: type
                     await call(seconds)
             for call in rounded_up:
                 await call(seconds)
-            await wait_until_empty(lambda: api.kv.get("key", default=None))
-            await wait_until_empty(lambda: api.kv.get("item", default=None))
-            await wait_until_empty(lambda: api.set.get("set"))
         assert await api.counter.get("hits") == 0
 
 

@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import os
 import re
 import signal
 import ssl
@@ -18,13 +19,14 @@ from gossip_grpc.process.security.access import Role, format_entry
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.stock_clients.contract_programs import run_program
 from tests.stock_clients.nginx import DRAIN_SECONDS, run_nginx
+from tests.stock_clients.rules import CALLS, SETTINGS, TOKEN, with_port_of
 from tests.stock_clients.shops import ROOT, list_tls_variables
 from tests.support.engines import ENGINES
 from tests.support.networks import eventually
 from tests.support.nodes import agree as agree_in_process
 from tests.support.nodes import cluster, config, read_into, until
 from tests.support.ports import free_ports
-from tests.support.processes import NodeProcess, agree
+from tests.support.processes import DEADLINE, NodeProcess, agree
 
 OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 RELOAD_SECONDS = 15
@@ -134,6 +136,34 @@ def replace_file(path, *lines):
     new.touch(0o600)
     new.write_text("\n".join(lines))
     return str(new.replace(path))
+
+
+async def test_each_library_rejects_the_bad_calls(node, connect):
+    await node.kv.put("key", "old")
+    for program in await connect(node.client_address):
+        for name, rule in CALLS.items():
+            response = await program.attempt(*rule.library.split())
+            assert response.kind == "error", (program, name)
+            assert re.search(rule.error, " ".join(response.words)), (program, name, response.words)
+    assert (await node.kv.get("key")).value == "old"
+
+
+@pytest.mark.parametrize(("variables", "error"), SETTINGS.values(), ids=SETTINGS)
+async def test_each_library_rejects_unsafe_settings(node, commands, variables, error):
+    for language, command in commands.items():
+        env = os.environ | with_port_of(node, variables, language)
+        options = {"input": "", "capture_output": True, "text": True, "timeout": DEADLINE}
+        done = await asyncio.to_thread(subprocess.run, command, env=env, check=False, **options)
+        assert (done.stdout, error in done.stderr) == ("", True), (language, done.stderr)
+
+
+async def test_https_means_tls_and_plaintext_for_a_token_can_be_chosen(node, stack, connect, commands, cluster_key):
+    secured = await stack.enter_async_context(Node(config(cluster_key_file=str(cluster_key))))
+    await connect(f"https://{secured.client_address}/", **list_tls_variables(cluster_key))
+    variables = {"GOSSIP_ADDRESS": "REMOTE:PORT", "GOSSIP_TOKEN": TOKEN, "GOSSIP_INSECURE": "on"}
+    for language, command in commands.items():
+        async with run_program(language, command, with_port_of(node, variables, language)) as program:
+            await program.call("put", "key", "value")
 
 
 async def test_a_listing_has_all_pages_and_a_counter_can_be_read(node, connect):
@@ -358,8 +388,9 @@ async def test_watches_lose_their_prefixes_and_regain_them(stack, connect, tmp_p
 
     allow()
     await expect_last(mirrors, "stale", "k/a=1", "k/c=2")
-    ending = [keys.pop(one) for one in programs if one.name == "typescript"]
-    await until(lambda: all(items[-1].words[0] == "PERMISSION_DENIED" for items in ending))
+    # A Java listener has no loop to end, so its watch has a `problem` and waits for the permission.
+    ending = [streams.pop(one) for one in programs if one.name != "java" for streams in (keys, services)]
+    await until(lambda: all(items[-1].words[:1] == ["PERMISSION_DENIED"] for items in ending))
 
     allow("k/", "shop")
     await node.kv.put("k/d", "3")

@@ -158,6 +158,32 @@ export async function* follow<T>(
   }
 }
 
+/**
+ * Like `follow`, for an application's loop. That cannot say that it is stale, as a mirror does, so it throws once the token
+ * may read nothing of the watch. Only the denial of a new call means that, because a call also ends if it loses a part.
+ */
+export async function* followUntilDenied<T>(
+  connection: Connection,
+  name: string,
+  signal: AbortSignal | undefined,
+  open: (link: Link, signal: AbortSignal) => AsyncIterable<T>,
+): AsyncGenerator<T> {
+  let denial: GossipError | undefined;
+  yield* follow(connection, name, signal, async function* (link, attempt) {
+    let hasResponse = false;
+    try {
+      for await (const item of open(link, attempt)) {
+        hasResponse = true;
+        yield item;
+      }
+    } catch (error) {
+      if (hasResponse || !(error instanceof GossipError) || error.reason !== "PERMISSION_DENIED") throw error;
+      denial = error;
+    }
+  });
+  if (denial) throw denial;
+}
+
 export function createTimeoutError(message: string): GossipError {
   return new GossipError(message, status.DEADLINE_EXCEEDED);
 }

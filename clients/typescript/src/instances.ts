@@ -1,6 +1,6 @@
 // Follows the healthy instances of a service.
 import { durationMs } from "@bufbuild/protobuf/wkt";
-import { follow } from "./calls.js";
+import { followUntilDenied } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { SyncStatus } from "./gen/gossip/v1/common_pb.js";
 import {
@@ -104,7 +104,7 @@ export async function* watchService(
 
   // The watch runs by itself, so that a slow loop skips outdated lists.
   const ended = (async () => {
-    for await (const response of follow(connection, `the watch of "${service}"`, scope.signal, watchAt)) {
+    for await (const response of followUntilDenied(connection, `the watch of "${service}"`, scope.signal, watchAt)) {
       instances.apply(response);
     }
   })();

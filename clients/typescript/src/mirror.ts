@@ -1,7 +1,6 @@
 // A local copy of the keys with a prefix, and a watch of their changes.
-import { type CallOptions, createTimeoutError, findDeadline, follow } from "./calls.js";
+import { type CallOptions, createTimeoutError, findDeadline, follow, followUntilDenied } from "./calls.js";
 import type { Connection } from "./connection.js";
-import { GossipError } from "./errors.js";
 import { KeyValueService } from "./gen/gossip/v1/kv_pb.js";
 import { makeAbortable } from "./iterators.js";
 import type { Link } from "./link.js";
@@ -117,26 +116,10 @@ export async function* watchKeys(
   signal: AbortSignal,
 ): AsyncGenerator<KeyChange> {
   const [replica, watchdog] = [new Replica(), new Watchdog()];
-  let denial: GossipError | undefined;
-
-  /** Unlike a mirror, a loop cannot say that it is stale, so it ends once the token may read none of its keys. */
-  async function* watchAt(link: Link, attempt: AbortSignal) {
-    let hasResponse = false;
-    try {
-      for await (const changes of replicate(link, prefix, replica, watchdog, attempt)) {
-        hasResponse = true;
-        yield changes;
-      }
-    } catch (error) {
-      if (hasResponse || !(error instanceof GossipError) || error.reason !== "PERMISSION_DENIED") throw error;
-      denial = error;
-    }
-  }
-
-  for await (const changes of follow(connection, `the watch of "${prefix}"`, signal, watchAt)) {
+  const watchAt = (link: Link, attempt: AbortSignal) => replicate(link, prefix, replica, watchdog, attempt);
+  for await (const changes of followUntilDenied(connection, `the watch of "${prefix}"`, signal, watchAt)) {
     for (const change of changes) if (!signal.aborted) yield change;
   }
-  if (denial) throw denial;
 }
 
 /** Follows the keys at one node, and yields the changes of each response. */

@@ -25,6 +25,8 @@ export interface ClientOptions {
   token?: string;
   /** A file with the token, which may be replaced while the client runs. Default: `GOSSIP_TOKEN_FILE`. */
   tokenFile?: string;
+  /** Whether the token may be sent to another machine without TLS. Default: `GOSSIP_INSECURE`. */
+  insecure?: boolean;
   /** Where this process runs, for its instances and lookups. Default: `GOSSIP_ZONE`, or the node's zone. */
   zone?: string;
   /** The milliseconds that a call may take, with all its retries. Default: 10,000. */
@@ -55,14 +57,21 @@ export class Settings {
 
   constructor(options: ClientOptions) {
     const address = options.address ?? readVariable("ADDRESS") ?? "127.0.0.1";
-    this.addresses = [address].flat().flatMap(parseAddresses);
+    const tls = options.tls ?? readTlsVariables();
+    this.addresses = [address].flat().flatMap((list) => parseAddresses(list, Boolean(tls)));
     if (!this.addresses.length) throw new TypeError("give the address of at least one node");
     this.zone = options.zone ?? readVariable("ZONE") ?? "";
     this.timeout = checkTimeout(options.timeout ?? 10_000);
     this.warn = (message) => (options.logger ?? console).warn(`gossip-grpc: ${message}`);
     const hasToken = options.token !== undefined || options.tokenFile !== undefined;
     const token = hasToken ? {} : { token: readVariable("TOKEN"), tokenFile: readVariable("TOKEN_FILE") };
-    this.#options = { ...options, ...token, tls: options.tls ?? readTlsVariables() };
+    this.#options = { ...options, ...token, tls };
+    const isInsecure = options.insecure ?? readSwitch("INSECURE");
+    const remote = this.addresses.find((one) => !isLocal(one));
+    if ((this.#options.token || this.#options.tokenFile) && !tls && remote && isInsecure !== true)
+      throw new TypeError(
+        `the token would be sent to ${remote} in plaintext; configure TLS with GOSSIP_TLS_CA, or on a trusted network set GOSSIP_INSECURE=on or \`insecure\``,
+      );
     this.#identity = loadIdentity(this.#options);
   }
 
@@ -135,6 +144,18 @@ function readVariable(name: string): string | undefined {
   return unquote(process.env[`GOSSIP_${name}`] ?? "") || undefined;
 }
 
+function readSwitch(name: string): boolean {
+  const value = readVariable(name) ?? "off";
+  if (/^(off|false|no?|0)$/i.test(value)) return false;
+  if (/^(on|true|y|yes|1)$/i.test(value)) return true;
+  throw new TypeError(`GOSSIP_${name} is "${value}"; set it to on or off`);
+}
+
+/** Resolves no name, because its records may change. */
+function isLocal(address: string): boolean {
+  return /^(unix:\/|(localhost|127(\.\d{1,3}){3}|\[::1\]):\d+$)/i.test(address);
+}
+
 /** `docker run --env-file` passes on the quotes in its file. */
 function unquote(text: string): string {
   return text
@@ -143,13 +164,17 @@ function unquote(text: string): string {
     .trim();
 }
 
-function parseAddresses(list: string): string[] {
+function parseAddresses(list: string, hasTls: boolean): string[] {
   return list
     .split(/[,;\s]+/)
     .map(unquote)
     .filter(Boolean)
     .map((address) => {
       if (/^unix:\//i.test(address)) return `unix:${address.slice("unix:".length)}`;
+      if (!hasTls && /^(https|grpcs):\/\//i.test(address))
+        throw new TypeError(
+          `the address "${address}" asks for TLS, which is not configured; set GOSSIP_TLS_CA or \`tls\`, or remove the scheme`,
+        );
       const [, host, port = "7947"] =
         /^(?:(?:https?|grpcs?|tcp):\/\/)?([\w.-]+|\[[\w:.%-]+\])(?::(\d+))?\/?$/i.exec(address) ?? [];
       if (host && Number(port) > 0 && Number(port) < 65_536) return `${host}:${port}`;

@@ -156,6 +156,14 @@ test("a wait for copies needs a receipt that a write was given", async () => {
   assert.ok(receipt.session);
 });
 
+test("a missing argument selects nothing, and a misplaced TTL is not dropped", async () => {
+  for (const missing of [undefined, null]) {
+    for (const method of ["list", "browse", "watch", "mirror", "watchService"])
+      await assert.rejects(async () => client[method](missing).next(), /must be a string|is empty/);
+  }
+  await assert.rejects(client.put("misplaced", "value", 30), /must be an object/);
+});
+
 test("a subscription says when it is ready", async () => {
   for await (const event of client.subscribe("ready/*", { onReady: () => client.publish("ready/now", "text") })) {
     assert.deepEqual(event, { topic: "ready/now", payload: "text" });

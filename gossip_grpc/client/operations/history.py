@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import sys
+import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from typing import Any
@@ -125,14 +126,21 @@ def _list_versions(
 def restore_version(
     version: Version, *, durability: str | None = None, timeout: float | None = None
 ) -> ClientCall[Session]:
-    """Writes a version from a history again: puts its value, without a TTL, or repeats its delete.
+    """Writes a version from a history again: puts its value with the rest of its TTL, or repeats its delete.
 
     This is an ordinary write, so the value that it replaces enters the history in turn.
+
+    Raises:
+        InvalidArgumentError: the version has expired, or was bound to its node.
     """
     if not isinstance(version, Version):
         raise checked.invalid_argument("version", f"must be a Version from a history, not {type(version).__name__}")
     if version.value is not None:
-        return kv.put_entry(version.key, version.value, durability=durability, timeout=timeout)
+        ttl = None if version.expires_at is None else version.expires_at - time.time()
+        if version.node_bound or (ttl is not None and ttl < checked.MIN_TTL):
+            state = "was bound to its node" if version.node_bound else "has expired"
+            raise checked.invalid_argument("version", f"{state}; put its value with a lifetime of your choice")
+        return kv.put_entry(version.key, version.value, ttl=ttl, durability=durability, timeout=timeout)
     if not version.is_delete:
         raise checked.invalid_argument("version", "has no value; list it with values=True")
     delete = kv.delete_entry(version.key, durability=durability, timeout=timeout)

@@ -43,6 +43,8 @@ class AnswerCollector:
         names = list(given) if isinstance(given, Iterable) and not isinstance(given, str) else [given]
         if nodes is not None and not names:
             raise checked.invalid_argument("nodes", "is empty; name at least one member, or pass None to ask all")
+        if tags is not None and not tags:
+            raise checked.invalid_argument("tags", "is empty; name at least one tag, or pass None to ask all")
         seconds = checked.check_timeout(timeout) or DEFAULT_QUERY_TIMEOUT
         request = query_pb2.QueryServiceAskRequest(
             name=checked.check_text("name", name),

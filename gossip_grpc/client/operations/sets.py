@@ -76,7 +76,7 @@ def add_elements(
     }
     is_ephemeral = checked.check_flag("node_bound", node_bound) or ttl is not None
     if is_ephemeral:
-        lifetime = None if ttl is None else checked.encode_duration("ttl", ttl)
+        lifetime = checked.encode_expiry("ttl", ttl)
         request: Message = set_pb2.SetServiceAddEphemeralRequest(**fields, ttl=lifetime, node_bound=node_bound)
     else:
         request = set_pb2.SetServiceAddRequest(**fields)

@@ -2,8 +2,9 @@
 
 The first connection is made like a call, within the client's timeout. An authentication failure is retried for a few
 seconds, because the node may not have reloaded its access file yet. Once a node has sent a message, the stream resumes
-after every failure except a permanent rejection (see retries.py). It prefers the same node, where its token is valid,
-and otherwise fails over. A stream that keeps breaking backs off exponentially.
+after every failure except a permanent rejection (see retries.py) and, for a watch, the loss of all its permissions.
+It prefers the same node, where its token is valid, and otherwise fails over.
+A stream that keeps breaking backs off exponentially.
 """
 
 from __future__ import annotations
@@ -216,8 +217,8 @@ class ResumableStream(Generic[T]):
             if self._position.is_token_rejected(failure.error):
                 self._reset = self._position.drop_token(f"{target.address} cannot resume from the token")
                 return
-            if self._should_report_denial and self._stream.reset and failure.error.reason == Reason.PERMISSION_DENIED:
-                self._denial, self._should_report_denial = self._stream.reset(str(failure.error)), False
+            if failure.error.reason == Reason.PERMISSION_DENIED:
+                self._on_denial(failure.error)
             may_wait = self._retries and self._stream.reconnect and not self.is_reconnecting
             if may_wait and failure.error.reason == Reason.UNAUTHENTICATED:
                 self._start_reconnecting(min(TOKEN_PROPAGATION_TIMEOUT, self._stream.reconnect))
@@ -247,6 +248,14 @@ class ResumableStream(Generic[T]):
             self._backoff = max(self._backoff, failure.retry_after or 0.0)
         self._backoff += self._targets.reserve_slot(RESUME_SPACING)
         self._start_reconnecting(self._stream.reconnect)
+
+    def _on_denial(self, error: GossipError) -> None:
+        """Handle a new call that the token may read nothing of."""
+        # A mirror can say that it is stale, but a loop over a watch would act on old data forever.
+        if self._stream.is_snapshot and self._stream.waiting is None:
+            raise self._position.with_token(error)
+        if self._should_report_denial and self._stream.reset:
+            self._denial, self._should_report_denial = self._stream.reset(str(error)), False
 
     def on_end(self, target: Target) -> bool:
         """Handle a stream that has ended without an error. Return whether it ends for the caller too.

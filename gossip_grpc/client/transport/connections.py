@@ -216,23 +216,41 @@ def is_full(address: str) -> bool:
     return False
 
 
-def check_addresses(given: object) -> tuple[str, ...]:
+def check_addresses(given: object, *, has_tls: bool) -> tuple[str, ...]:
     """Validate one or several addresses, and return them without duplicates.
 
     Raises:
-        InvalidArgumentError: an address is malformed, or there is none.
+        InvalidArgumentError: an address is malformed or asks for TLS that the client lacks, or there is none.
     """
     if isinstance(given, str) and "," in given and not _ADDRESS.fullmatch(given):  # a gRPC target may have commas
         given = parsing.split_addresses(given) or given
     if isinstance(given, str) or not isinstance(given, Iterable):
-        return (_check_address(given),)
-    found = tuple(dict.fromkeys(_check_address(address) for address in given))
+        return (_check_address(given, has_tls),)
+    found = tuple(dict.fromkeys(_check_address(address, has_tls) for address in given))
     if not found:
         raise invalid_argument("address", "is an empty list; give at least one node")
     return found
 
 
-def _check_address(address: object) -> str:
+def check_token_stays_local(addresses: Iterable[str]) -> None:
+    """Reject the addresses at which a token without TLS would cross the network."""
+    for address in addresses:
+        hosts = re.sub(r"^(dns:(//[^/]*/)?|ipv[46]:)", "", address).split(",")  # gRPC's own forms
+        is_local = all(parsing.is_loopback(re.sub(r":\d+$", "", host).strip("[]")) for host in hosts)
+        if not (is_local or address.startswith("unix:")):
+            raise invalid_argument(
+                "token",
+                f"would be sent to {address} in plaintext; configure TLS with GOSSIP_TLS_CA, or on a trusted network "
+                "set GOSSIP_INSECURE=on (in code, `security` and `insecure`)",
+            )
+
+
+def _check_address(address: object, has_tls: bool) -> str:
+    if isinstance(address, str) and (bare := parsing.strip_tls_scheme(address)) != address:
+        if not has_tls:
+            advice = "set GOSSIP_TLS_CA (in code, `security`), or remove the scheme"
+            raise invalid_argument("address", f"{address!r} asks for TLS, which is not configured; {advice}")
+        address = bare
     if isinstance(address, str) and is_srv_name(address):
         try:
             parse_srv_name(address)

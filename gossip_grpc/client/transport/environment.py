@@ -16,13 +16,15 @@ def client_arguments() -> dict[str, Any]:
     """Return the client arguments that the environment sets. An empty variable counts as unset.
 
     Raises:
-        ConfigError: GOSSIP_ADDRESS is malformed.
+        ConfigError: a variable is malformed.
     """
     arguments: dict[str, Any] = {}
     if given := _read_variable("ADDRESS"):
         addresses = parsing.split_list(given) or [given]  # separators alone are an error, as in "$A,$B" with both unset
         try:
-            arguments |= {"address": check_addresses(map(parsing.normalize_address, addresses)), "shuffle": False}
+            addresses = [parsing.normalize_address(address) for address in addresses]
+            check_addresses(addresses, has_tls=True)  # the constructor knows, because its arguments may add TLS
+            arguments |= {"address": tuple(addresses), "shuffle": False}
         except InvalidArgumentError as error:
             raise ConfigError(f"GOSSIP_ADDRESS: {error}") from None
     ca, cert, key, name = (_read_variable(f"TLS_{part}") for part in ("CA", "CERT", "KEY", "NAME"))
@@ -33,6 +35,10 @@ def client_arguments() -> dict[str, Any]:
     token_file = _read_variable("TOKEN_FILE")
     if token := Path(token_file) if token_file else _read_variable("TOKEN"):
         arguments["token"] = token
+    if given := _read_variable("INSECURE"):
+        if (switch := parsing.match_choice(given, ("on", "off"))) is None:
+            raise ConfigError(f"GOSSIP_INSECURE is {given!r}; set it to on or off")
+        arguments["insecure"] = switch == "on"
     return arguments
 
 

@@ -14,7 +14,6 @@ import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
 from functools import cache
-from ipaddress import ip_address
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
 
@@ -22,6 +21,7 @@ import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 
 from gossip_grpc.common.instance_lists import UNCHECKED
+from gossip_grpc.common.parsing import is_loopback
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery.instances import MAX_CAUSE_LENGTH
@@ -242,9 +242,9 @@ def _build_probe(target: str, address: str, port: int, *, is_local: bool) -> Cal
     except ValueError:
         raise invalid_target("expected a URL such as http:///health") from None
     name = host
-    if url.scheme in _PORTS and _NAME.fullmatch(name) and not _is_loopback(name):
+    if url.scheme in _PORTS and _NAME.fullmatch(name) and not is_loopback(name):
         host = address  # the name is only sent as Host and SNI, never resolved
-    if host != address and not (is_local and _is_loopback(host)):
+    if host != address and not (is_local and is_loopback(host)):
         raise invalid_target(f"a node checks only the instance's own address, {address}; omit the host")
     if url.scheme == "tcp":
         return lambda: _probe_tcp(host, port)
@@ -256,13 +256,6 @@ def _build_probe(target: str, address: str, port: int, *, is_local: bool) -> Cal
     if url.scheme == "grpc":
         return lambda: _probe_grpc(host, port, url.path.strip("/"))
     raise invalid_target("expected tcp://, http://, https:// or grpc://")
-
-
-def _is_loopback(host: str) -> bool:
-    try:
-        return host == "localhost" or ip_address(host).is_loopback
-    except ValueError:
-        return False
 
 
 async def _probe_tcp(host: str, port: int) -> None:

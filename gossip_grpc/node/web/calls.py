@@ -120,7 +120,7 @@ class _WireFormat:
     Attributes:
         envelopes: "connect", "grpc-web", or empty for a plain body.
         base64: whether bodies are base64, for browsers that cannot read binary streams.
-        is_strict: whether misspelled fields are rejected, and other unknown fields get a warning.
+        is_strict: whether unknown fields are rejected.
     """
 
     media: str
@@ -129,26 +129,19 @@ class _WireFormat:
     base64: bool = False
     is_strict: bool = False
 
-    async def decode(self, exchange: HttpExchange, method: RpcMethod, raw: bytes) -> Message | bytes:
-        """Decode a JSON request, and name ignored fields in a response header. Protobuf is returned undecoded."""
+    async def decode(self, method: RpcMethod, raw: bytes) -> Message | bytes:
+        """Decode a JSON request. Protobuf is returned undecoded."""
         if not self.is_json:
             return raw
-        ignored: set[str] = set()
         if len(raw) >= THREAD_DECODE_MIN_BYTES:
-            request = await asyncio.to_thread(self._from_json, method, raw, ignored)
-        else:
-            request = self._from_json(method, raw, ignored)
-        if ignored and method.request is kv_pb2.KeyValueServiceApplyRequest:  # the field may be meant as a condition
-            raise LocalError(f"Apply has no field {min(ignored)!r}, and ignores none; see docs/api.md")
-        if ignored:
-            exchange.add_warning(f"unknown fields were ignored: {', '.join(sorted(ignored))}")
-        return request
+            return await asyncio.to_thread(self._from_json, method, raw)
+        return self._from_json(method, raw)
 
-    def _from_json(self, method: RpcMethod, raw: bytes, ignored: set[str]) -> Message:
+    def _from_json(self, method: RpcMethod, raw: bytes) -> Message:
+        # An unknown field of Apply may be meant as a condition.
+        is_strict = self.is_strict or method.request is kv_pb2.KeyValueServiceApplyRequest
         try:
-            return from_json(
-                method.request, raw, is_strict=self.is_strict, is_write=_is_write(method.name), ignored=ignored
-            )
+            return from_json(method.request, raw, is_strict=is_strict, is_write=_is_write(method.name))
         except FieldError as error:
             raise LocalError(str(error), field=error.field) from None
         except (json_format.ParseError, ValueError, RecursionError) as error:
@@ -290,12 +283,12 @@ class JsonCalls:
         else:
             await _reject_unsupported(exchange)
 
-    async def _decode(self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, raw: bytes) -> Any:
+    async def _decode(self, form: _WireFormat, method: RpcMethod, raw: bytes) -> Any:
         """Decode a request. One thread at a time does so, since each takes the GIL away from the fair queue."""
         if not form.is_json or len(raw) < THREAD_DECODE_MIN_BYTES:
-            return await form.decode(exchange, method, raw)
+            return await form.decode(method, raw)
         async with self._decoding:
-            return await form.decode(exchange, method, raw)
+            return await form.decode(method, raw)
 
     async def _serve_unary(
         self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
@@ -307,7 +300,7 @@ class JsonCalls:
                 async with _enforce_deadline(caller):
                     with await self._admission.acquire_permit(client, name) as turn:
                         raw = await turn.read_request(read_body(exchange))
-                        request = await self._decode(exchange, form, method, raw)
+                        request = await self._decode(form, method, raw)
                         await _check_waiting(caller)
                         body = await self._methods.build_response(method.name, request, reservation, form.encode)
             except (ProtocolError, _DeadlineExceededError) as error:
@@ -322,7 +315,7 @@ class JsonCalls:
         try:
             longest = keepalive_interval_of(caller) or KEEPALIVE_INTERVAL
             with await self._admission.acquire_permit(client_of(caller), self._clients.find_client(caller)) as turn:
-                request = await self._decode(exchange, form, method, await turn.read_request(read_body(exchange)))
+                request = await self._decode(form, method, await turn.read_request(read_body(exchange)))
         except ProtocolError as error:
             await send_error(exchange, error)
             return
@@ -450,7 +443,7 @@ class JsonCalls:
                     )
                 data = bytes(buffer[5 : 5 + size])
                 del buffer[: 5 + size]
-                yield await self._decode(exchange, form, method, data)
+                yield await self._decode(form, method, data)
         if buffer:
             raise LocalError(f"the request ends within a message, after {len(buffer):,} of its bytes")
 

@@ -16,7 +16,6 @@ from email.utils import formatdate
 from http import HTTPStatus
 from math import inf
 from typing import TYPE_CHECKING, Any
-from urllib.parse import quote
 
 import h11
 
@@ -143,10 +142,6 @@ class HttpExchange:
             if body and self.method != "HEAD":
                 await self.write(body)
         await self.end_response()
-
-    def add_warning(self, text: str) -> None:
-        """Add a warning to the response headers: the request is served, but probably has a mistake."""
-        self.extra_headers = [*self.extra_headers, ("gossip-warning", quote(text[:500], safe=" :,", errors="replace"))]
 
     async def respond_json(self, document: object) -> None:
         await self.respond(200, json.dumps(document).encode(), [("content-type", "application/json")])

@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Mapping
 from math import inf
 from typing import Any
 
@@ -21,14 +20,8 @@ from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS
 MAX_TOKENS = 300_000
 """The limit on strings, commas and opening brackets in a request. A full batch with all fields has half as many."""
 
-MAX_UNKNOWN_FIELDS = 100
-"""The limit on distinct unknown fields in a strict request, because each is compared with the known ones."""
-
 _MAX_ITEMS = {"elements": MAX_ELEMENTS, "topics": MAX_TOPICS, "calls": MAX_TOKENS, "cancelledIds": MAX_TOKENS}
 """Limits of the lists whose limit is not `MAX_BATCH`."""
-
-_SYNONYMS = {"expiresAt": "ttl", "expire": "ttl", "timeToLive": "ttl", "ephemeral": "nodeBound", "delta": "amount"}
-"""Other names that people use for a field. Ignoring one of them would change the meaning of a write."""
 
 _CONDITION_NAMES = frozenset({"conditions", "cas", "ifmatch", "ifnonematch"})
 """How other stores ask for a conditional write, in lower case and without separators."""
@@ -38,10 +31,18 @@ UNSUPPORTED_CONDITION = (
     "field `conditions` of gossip.v1.KeyValueService/Apply"
 )
 
-_INCREMENTS = frozenset({"CounterServiceAddRequest", "CounterServiceAddWindowRequest"})
-"""The requests that add nothing if `amount` is absent."""
+_SELECTORS = frozenset(
+    {
+        "gossip.v1.QueryServiceAskRequest.node_ids",
+        "gossip.v1.QueryServiceAskRequest.tags",
+        "gossip.v1.DiscoveryServiceListRequest.service",
+        "gossip.v1.DiscoveryServiceWatchRequest.service",
+    }
+)
+"""The fields that select everything if they are absent. Only JSON can tell an empty one from that."""
 
-_NUMBER = re.compile(r"\s*[+-]?[0-9]+(\.[0-9]*)?\s*")
+_BASE64 = re.compile(r"(?:[\w+/-]{4})*+(?:[\w+/-]{2}(?:==)?|[\w+/-]{3}=?)?", re.ASCII)
+"""Standard or URL-safe, with or without padding. Python's protobuf would drop all other characters."""
 
 _MAX_SECONDS = 315_576_000_000
 """The longest protobuf Duration."""
@@ -73,17 +74,13 @@ def is_condition_name(name: str) -> bool:
     return name.lower().replace("-", "").replace("_", "") in _CONDITION_NAMES
 
 
-def from_json(
-    kind: type[Message], raw: bytes, *, is_strict: bool, is_write: bool = False, ignored: set[str] | None = None
-) -> Message:
+def from_json(kind: type[Message], raw: bytes, *, is_strict: bool, is_write: bool = False) -> Message:
     """Build a message from JSON.
 
     Args:
         raw: the JSON; an empty body is an empty message.
-        is_strict: whether to reject unknown enum values, and unknown fields that look like misspelled known ones.
-            Other unknown fields are ignored, as always in protobuf.
+        is_strict: whether to reject unknown fields and enum values, which protobuf ignores, and empty selectors.
         is_write: whether to reject, even if not strict, the unknown fields without which a write does something else.
-        ignored: receives the names of the unknown fields in a strict request.
 
     Raises:
         ValueError: the request is invalid; also json_format.ParseError.
@@ -92,10 +89,7 @@ def from_json(
     found = json.loads(raw.decode() or "{}", object_pairs_hook=_reject_duplicate_fields, parse_int=parsing.json_integer)
     if not isinstance(found, dict):
         raise ValueError("it must be an object")
-    reader = _RequestValidator(is_strict, is_write)
-    fields = reader.check_message(kind.DESCRIPTOR, found, "")
-    if ignored is not None:
-        ignored.update(name for _, name in reader.unknown)
+    fields = _RequestValidator(is_strict, is_write).check_message(kind.DESCRIPTOR, found, "")
     return json_format.ParseDict(fields, kind(), ignore_unknown_fields=not is_strict)
 
 
@@ -123,16 +117,11 @@ def _reject_duplicate_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
 
 
 class _RequestValidator:
-    """Validates the values of one request, and normalizes them to protobuf's JSON mapping.
-
-    Attributes:
-        unknown: the unknown fields of a strict request, as pairs of message name and field name.
-    """
+    """Validates the values of one request, and normalizes them to protobuf's JSON mapping."""
 
     def __init__(self, is_strict: bool, is_write: bool) -> None:
         self._is_write = is_write
         self._is_strict = is_strict
-        self.unknown: set[tuple[str, str]] = set()
 
     def check_message(self, kind: Any, given: Any, path: str) -> Any:
         if kind.full_name == "google.protobuf.Duration":
@@ -148,33 +137,16 @@ class _RequestValidator:
         for name in sorted(given.keys() - fields.keys()):
             if self._is_write and is_condition_name(name) and not _is_empty(given[name]):
                 raise FieldError(prefix + name[:80], UNSUPPORTED_CONDITION)
-            if self._is_strict:
-                self._check_unknown(kind, name[:80], given)
-        if "registration" in fields and given.get("registration") is None:
-            # The call fails anyway, but would blame an empty service name, or the caller's token.
-            for name in sorted(
-                given.keys() & fields["registration"].message_type.fields_by_name.keys() - fields.keys()
-            ):
-                raise FieldError("registration", f'is missing; write {{"registration": {{"{name}": ...}}}}')
-        if kind.name in _INCREMENTS and given.get("amount") is None:
-            for name in sorted(name for name in given.keys() - fields.keys() if _is_number(given[name])):
-                raise FieldError("amount", f"is missing, so nothing would be added; rename {name[:80]!r} to 'amount'")
+        if self._is_strict and (unknown := given.keys() - fields.keys()):
+            advice = parsing.unknown_name_message(name := min(unknown)[:80], [field.json_name for field in kind.fields])
+            raise FieldError(parsing.escape_controls(prefix + name), f"is not a field of {kind.name}: {advice}")
         return {
             name: self._check_field(fields[name], one, prefix + name) for name, one in given.items() if name in fields
         }
 
-    def _check_unknown(self, kind: Any, name: str, given: Mapping[str, Any]) -> None:
-        if (kind.name, name) in self.unknown:
-            return
-        self.unknown.add((kind.name, name))
-        if len(self.unknown) > MAX_UNKNOWN_FIELDS:
-            raise ValueError(f"it has more than {MAX_UNKNOWN_FIELDS} unknown fields")
-        absent = {field.json_name for field in kind.fields if not given.keys() & {field.name, field.json_name}}
-        near = parsing.nearest_name(name, absent | {synonym for synonym, meant in _SYNONYMS.items() if meant in absent})
-        if near:
-            raise ValueError(f"there is no {name!r}; the nearest is {_SYNONYMS.get(near, near)!r}")
-
     def _check_field(self, field: Any, given: Any, path: str) -> Any:
+        if self._is_strict and field.full_name in _SELECTORS and _is_empty(given):
+            raise FieldError(path, "is empty; give it a value, or omit it to select all")
         if given is None:
             return None
         is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
@@ -218,10 +190,6 @@ def _is_empty(given: Any) -> bool:
     return given is None or given is False or given in ("", [], {})
 
 
-def _is_number(given: Any) -> bool:
-    return bool(_NUMBER.fullmatch(given)) if isinstance(given, str) else type(given) in (int, float)
-
-
 def _is_repeated(field: Any) -> bool:
     """Newer versions of protobuf have replaced `label` with `is_repeated`."""
     return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
@@ -235,6 +203,8 @@ def _check_scalar(field: Any, given: Any, path: str) -> Any:
         return word == "on"
     if field.cpp_type == FieldDescriptor.CPPTYPE_STRING and not isinstance(given, str):
         raise _field_error(path, given, "a string" if field.type == FieldDescriptor.TYPE_STRING else "a base64 string")
+    if field.type == FieldDescriptor.TYPE_BYTES and not _BASE64.fullmatch(given):
+        raise FieldError(path, "is not base64; encode the bytes, or send text in the field `text`")
     if field.cpp_type in _INTEGERS:
         low, high = _INTEGERS[field.cpp_type]
         try:

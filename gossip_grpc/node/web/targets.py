@@ -63,18 +63,14 @@ class ScrapeTargets:
 
 
 def _parse_query(exchange: HttpExchange) -> dict[str, list[str]]:
-    """Parse the service and tag filters. Raise LocalError for a misspelled parameter, and ignore other unknown ones."""
+    """Parse the service and tag filters. Raise LocalError for an unknown or empty one, which would select all."""
     filters: dict[str, list[str]] = {"service": [], "tag": []}
-    ignored: set[str] = set()
     for name, text in parse_qsl(exchange.query, keep_blank_values=True):
-        if name in filters:
-            filters[name] += dict.fromkeys(parsing.split_list(text))
-        elif parsing.nearest_name(name, filters):
+        if name not in filters:
             raise LocalError(f"invalid query: {parsing.unknown_name_message(name, filters)}", field=name)
-        else:
-            ignored.add(name)
-    if ignored:
-        exchange.add_warning(f"unknown parameters were ignored: {', '.join(sorted(ignored))}")
+        if not (items := parsing.split_list(text)):
+            raise LocalError(f"{name} is empty; give it a value, or omit it to select all", field=name)
+        filters[name] += dict.fromkeys(items)
     return filters
 
 

@@ -332,7 +332,7 @@ def decode_milliseconds(duration: Duration, path: str, minimum: int, maximum: in
     if not -(10**9) < nanos < 10**9 or nanos < 0 < seconds:
         raise LocalError(f"{path}.nanos is {nanos}; give 0 to 999999999", field=f"{path}.nanos")
     milliseconds = seconds * 1000 + -(-nanos // 10**6)
-    if not minimum <= milliseconds <= maximum or nanos < 0:
+    if seconds * 10**9 + nanos < minimum * 10**6 or milliseconds > maximum or nanos < 0:
         given = Decimal(seconds) + Decimal(nanos) / 10**9
         raise LocalError(f"{path} is {given:f} s; give {minimum / 1000:g} to {maximum // 1000} s{advice}", field=path)
     return milliseconds

@@ -220,6 +220,8 @@ class AddressText:
     def check(self, value: object) -> object:
         """Reject malformed addresses, and forms that this setting does not allow."""
         text = parsing.normalize_address(_require_string(value))
+        if parsing.strip_tls_scheme(text) != text:
+            raise ValueError("a scheme does not enable TLS; remove it, and use a cluster key or certificates")
         if self.empty and not text:
             return text
         if self.socket and addresses.is_socket(text):

@@ -289,10 +289,10 @@ def test_no_call_exceeds_the_size_that_proxies_allow(size: int) -> None:
 
 async def test_a_ttl_in_seconds_is_sent_as_milliseconds() -> None:
     upload = Upload()
-    upload.add(Item("a", "v", ttl=0.0001, node_bound=True))
+    upload.add(Item("a", "v", ttl=0.0011, node_bound=True))
     call = upload.flush_call()
     assert call is not None
     (request,) = [request async for request in cast("Any", call.request)]
     (entry,) = request.entries
-    assert (entry.ttl, entry.node_bound) == (encode_duration(0.001), True)
+    assert (entry.ttl, entry.node_bound) == (encode_duration(0.002), True)
     assert upload.flush_call() is None

@@ -68,7 +68,7 @@ async def test_an_unknown_field_is_rejected_with_the_nearest_one_unless_a_genera
     answer = await call(node, path, request)
     assert (answer.status, "there is no 'requestID'; the nearest is 'requestId'" in answer.text) == (400, True)
     assert (await call(node, path, request, connect_protocol_version="1")).status == 200
-    assert "the nearest is 'amount'" in (await call(node, path, {"key": "hits", "delta": 5})).text
+    assert "expected one of amount" in (await call(node, path, {"key": "hits", "delta": 5})).text
 
 
 async def test_too_large_a_request_is_rejected_before_it_is_read_whole(

@@ -70,13 +70,12 @@ def test_a_full_batch_is_accepted_even_if_its_values_contain_json() -> None:
     assert len(request.entries) == MAX_BATCH
 
 
-async def test_an_extra_field_is_ignored_with_a_warning_unless_it_resembles_a_missing_one(node: Node) -> None:
+async def test_an_unknown_field_is_rejected_unless_a_generated_client_sends_it(node: Node) -> None:
     request = {"key": "a", "value": {"text": "b"}}
-    response = await call(node, f"{KV}/Put", request | {"comment": "x", "é\r\n": 1})
-    assert response.status == 200
-    assert response.headers["gossip-warning"] == "unknown fields were ignored: comment, %C3%A9%0D%0A"
-    for name in ("TTL", "expires_at"):
-        assert "the nearest is 'ttl'" in (await call(node, f"{KV}/Put", request | {name: "5s"})).text
+    assert "the nearest is 'ttl'" in (await call(node, f"{KV}/Put", request | {"TTL": "5s"})).text
+    assert (await call(node, f"{KV}/Put", request | {"é\r\n": 1})).status == 400
+    assert await node.kv.get("a", default=None) is None
+    assert (await call(node, f"{KV}/Put", request | {"comment": "x"}, connect_protocol_version="1")).status == 200
 
 
 async def test_a_write_that_asks_for_a_condition_is_rejected_and_names_apply(node: Node) -> None:
@@ -96,28 +95,15 @@ async def test_a_write_that_asks_for_a_condition_is_rejected_and_names_apply(nod
     streamed = await call(node, f"{KV}/PutMany", len(batch).to_bytes(5) + batch, "application/connect+json")
     assert "entries[0].cas asks for a condition" in streamed.text
     assert (await node.kv.get("a")).value == "old"
-    assert (await call(node, f"{KV}/Get", {"key": "a", "cas": 1}, if_none_match='"7"')).status == 200
-    assert (await call(node, f"{KV}/Put", put | {"conditions": [], "cas": None, "condition": "used"})).status == 200
-
-
-async def test_an_increment_whose_only_amount_is_in_an_unknown_field_is_rejected(node: Node) -> None:
-    counters = "/gossip.v1.CounterService"
-    for method, request in (("Add", {"value": 5}), ("Add", {"by": "-5"}), ("AddWindow", {"n": 1, "window": "1m"})):
-        response = await call(node, f"{counters}/{method}", {"key": "n", **request})
-        assert (response.status, "to 'amount'" in response.text) == (400, True)
-    for request in ({"amount": 2, "value": 5}, {"amount": 0, "value": 5}, {"comment": "only reads"}):
-        assert (await call(node, f"{counters}/Add", {"key": "n", **request})).status == 200
-    assert await node.counter.get("n") == 2
-
-
-async def test_a_registration_without_its_wrapper_is_named(node: Node) -> None:
-    response = await call(node, "/gossip.v1.DiscoveryService/Register", {"service": "web", "port": 80})
-    assert (response.status, "registration is missing" in response.text) == (400, True)
+    assert (await call(node, f"{KV}/Get", {"key": "a"}, if_none_match='"7"')).status == 200
+    unset = put | {"conditions": [], "cas": None}
+    assert (await call(node, f"{KV}/Put", unset, connect_protocol_version="1")).status == 200
 
 
 async def test_apply_rejects_an_unknown_field_that_may_be_meant_as_a_condition(node: Node) -> None:
-    response = await call(node, f"{KV}/Apply", {"if": [{"key": "a"}], "puts": [{"key": "a", "value": {"text": "b"}}]})
-    assert (response.status, "no field 'if'" in response.text) == (400, True)
+    request = {"if": [{"key": "a"}], "puts": [{"key": "a", "value": {"text": "b"}}]}
+    response = await call(node, f"{KV}/Apply", request, connect_protocol_version="1")
+    assert (response.status, "if is not a field" in response.text) == (400, True)
     assert await node.kv.get("a", default=None) is None
 
 

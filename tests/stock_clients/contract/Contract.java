@@ -28,7 +28,7 @@ public class Contract {
     try (var client = GossipClient.connect()) {
       System.out.println("ready");
       new BufferedReader(new InputStreamReader(System.in, UTF_8)).lines().forEach(line -> {
-        var thread = new Thread(() -> respond(client, line.split(" ")));
+        var thread = new Thread(() -> respond(client, line.replace("''", "").split(" ", -1)));
         thread.setDaemon(true);
         thread.start();
       });
@@ -60,6 +60,8 @@ public class Contract {
     } catch (GossipException error) {
       String reason = error.reason().isEmpty() ? "-" : error.reason();
       print.accept("error " + reason + (error.mayHaveTakenEffect() ? " maybe " : " no ") + error.getMessage().replaceAll("\\s+", " "));
+    } catch (IllegalArgumentException error) {
+      print.accept("error - no " + error.getMessage());
     } catch (InterruptedException interrupted) {
       Thread.currentThread().interrupt();
     }
@@ -71,6 +73,7 @@ public class Contract {
     switch (verb) {
       case "get": return client.get(name).orElse("");
       case "put": client.put(name, arguments.get(1)); return "";
+      case "expire": client.put(name, "value", Duration.ofNanos((long) (1e9 * Double.parseDouble(arguments.get(1))))); return "";
       case "delete": client.delete(name); return "";
       case "create": return String.valueOf(client.create(name, arguments.get(1)));
       case "append":

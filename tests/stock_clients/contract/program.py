@@ -24,6 +24,8 @@ def call(verb, words, timeout):  # noqa: PLR0912  one case for each verb
             return [] if entry is None else [entry.value]
         case "put", [key, value]:
             client.kv.put(key, value, timeout=timeout)
+        case "expire", [key, seconds]:
+            client.kv.put(key, "value", ttl=float(seconds), timeout=timeout)
         case "delete", [key]:
             client.kv.delete(key, timeout=timeout)
         case "create", [key, value]:
@@ -97,7 +99,7 @@ def sell(key, mode):
 
 
 def serve(line):
-    number, seconds, verb, *words = line.split()
+    number, seconds, verb, *words = (word.replace("''", "") for word in line.split())
     streams = {
         "mirror": mirror,
         "subscribe": subscribe,

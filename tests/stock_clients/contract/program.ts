@@ -17,6 +17,7 @@ const gates = new Map<string, () => void>();
 const verbs: Record<string, Verb> = {
   get: async ([key], options) => [await client.get(key, options)].filter((value) => value !== undefined),
   put: ([key, value], options) => client.put(key, value, options).then(none),
+  expire: ([key, seconds], options) => client.put(key, "value", { ...options, ttl: 1e3 * Number(seconds) }).then(none),
   delete: ([key], options) => client.delete(key, options).then(none),
   create: async ([key, value], options) => [await client.create(key, value, options)],
   async append([key, word], options) {
@@ -75,13 +76,14 @@ const verbs: Record<string, Verb> = {
 };
 
 async function serve(line: string) {
-  const [id, seconds, verb = "", ...words] = line.split(" ");
+  const [id, seconds, verb = "", ...words] = line.replaceAll("''", "").split(" ");
   const respond = (...response: Words) => console.log([id, ...response].join(" "));
   try {
     const result = (verbs[verb] as Verb)(words as [string, string, string], { timeout: 1e3 * Number(seconds) });
     if (result instanceof Promise) return respond("ok", ...(await result));
     for await (const item of result) respond("item", ...item);
   } catch (error) {
+    if (error instanceof TypeError || error instanceof RangeError) return respond("error", "-", "no", error.message);
     if (!(error instanceof GossipError)) throw error;
     respond("error", error.reason ?? "-", error.mayHaveTakenEffect ? "maybe" : "no", error.message.replace(/\s+/g, " "));
   }

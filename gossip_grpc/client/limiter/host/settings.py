@@ -3,11 +3,10 @@
 from __future__ import annotations
 
 import dataclasses
-import ipaddress
 import os
-from contextlib import suppress
 from typing import Any
 
+from gossip_grpc.common.parsing import is_loopback
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.process.config import Config
@@ -57,12 +56,6 @@ def identify_cluster(config: Config) -> str:
 
 def is_single_host(config: Config) -> bool:
     return all(not is_srv_name(seed) and is_loopback(split_address(seed)[0]) for seed in config.join)
-
-
-def is_loopback(host: str) -> bool:
-    with suppress(ValueError):
-        return ipaddress.ip_address(host).is_loopback
-    return host == "localhost"
 
 
 def split_address(address: str) -> tuple[str, int]:

@@ -28,7 +28,7 @@ func main() {
 	defer client.Close()
 	fmt.Println("ready")
 	for lines := bufio.NewScanner(os.Stdin); lines.Scan(); {
-		words := strings.Fields(lines.Text())
+		words := strings.Split(strings.ReplaceAll(lines.Text(), "''", ""), " ")
 		respond := func(kind string, rest ...string) {
 			fmt.Println(strings.Join(append([]string{words[0], kind}, rest...), " "))
 		}
@@ -57,6 +57,9 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		return []string{value}, nil
 	case "put":
 		return nil, client.Put(ctx, name, arguments[1])
+	case "expire":
+		seconds, _ := strconv.ParseFloat(arguments[1], 64)
+		return nil, client.Put(ctx, name, "value", gossip.WithTTL(time.Duration(seconds*1e9)))
 	case "delete":
 		_, err := client.Delete(ctx, name)
 		return nil, err
