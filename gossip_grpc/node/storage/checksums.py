@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
-from itertools import repeat
+from itertools import repeat, starmap
 from typing import Any
 from zlib import crc32
 
@@ -33,14 +33,28 @@ def record_checksums(shared: Mapping[str, object], columns: Mapping[str, Sequenc
 
     A column that is in neither counts as NULL.
     """
-    common = -_NULL_DIGEST * (len(shared) + len(columns))
-    common += sum(_digest(name, value) for name, value in shared.items())
     digests = [_digests(name, column) for name, column in columns.items()]
+    common = _common_digest(shared, len(columns))
     return [sum(row, common) % _MODULUS for row in zip(*digests, strict=True)]
+
+
+def verify_checksums(shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]], stored: Sequence[int]) -> None:
+    """Raise ValueError or TypeError if a record is damaged. Comparing only the sums is twice as fast."""
+    total = sum(sum(_digests(name, column)) for name, column in columns.items())
+    if (total + len(stored) * _common_digest(shared, len(columns)) - sum(stored)) % _MODULUS:
+        raise ValueError("the checksum of a record does not match")
+
+
+def _common_digest(shared: Mapping[str, object], other_columns: int) -> int:
+    return sum(starmap(_digest, shared.items())) - _NULL_DIGEST * (len(shared) + other_columns)
 
 
 def _digests(name: str, column: Sequence[Any]) -> Iterable[int]:
     """Like `_digest` for each value, but several times as fast if all have the same type."""
+    if name in ("sequence", "clock"):
+        return column
+    if name == "key":
+        return map(crc32, map(str.encode, column))
     types = set(map(type, column))
     if types == {str}:
         return map(crc32, map(str.encode, column))

@@ -19,7 +19,7 @@ from collections.abc import Iterator, Sequence
 
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
-from gossip_grpc.node.storage.record_rows import BATCH_SIZE, used_columns, verify_batch
+from gossip_grpc.node.storage.record_rows import BATCH_SIZE, READ_BATCH_SIZE, used_columns, verify_batch
 from gossip_grpc.node.storage.schema import CHECKSUM_SUFFIX, Head, Row
 
 _UNSEALED_ROW = "clock_reserve"
@@ -48,7 +48,7 @@ def verify_records(connection: sqlite3.Connection) -> None:
     if not (is_sealed := _is_sealed(connection)) and not _has_checksum_column(connection):
         return
     rows = connection.execute(f"{schema.SELECT_CHECKED_RECORDS} {'' if is_sealed else 'WHERE checksum NOT NULL'}")
-    while batch := rows.fetchmany(BATCH_SIZE):
+    while batch := rows.fetchmany(READ_BATCH_SIZE):
         verify_batch(batch)
 
 

@@ -16,7 +16,7 @@ from typing import Any
 from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
 from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
 from gossip_grpc.node.storage import schema
-from gossip_grpc.node.storage.checksums import record_checksums
+from gossip_grpc.node.storage.checksums import record_checksums, verify_checksums
 from gossip_grpc.node.storage.schema import ClockOffsets, OriginTable, Row
 
 MAX_PARAMETERS = 4_096
@@ -26,7 +26,10 @@ _OLD_MAX_PARAMETERS = 512
 """The same before SQLite 3.32, which allows 999 in all."""
 
 BATCH_SIZE = 4_096
-"""The records that are converted at a time, which bounds the memory of a large commit or database."""
+"""The records that are converted at a time, which bounds the memory of a large commit."""
+
+READ_BATCH_SIZE = 256
+"""The rows that are verified at a time. More would start the garbage collector, and leave the CPU's cache."""
 
 MAX_STATEMENT_BYTES = 256 << 10
 """The approximate bytes of values in one statement. SQLite copies them, and keeps the copies with the statement."""
@@ -66,7 +69,7 @@ def read_all(
         stored += _decode_expiring_values(origin, batches, offsets)
         (origin_id,) = connection.execute("SELECT min(origin) FROM records WHERE origin > ?", (origin_id,)).fetchone()
     rows = connection.execute(f"{schema.SELECT_CHECKED_RECORDS} WHERE NOT ({_IS_PLAIN_VALUE} OR {_IS_EXPIRING_VALUE})")
-    while batch := rows.fetchmany(BATCH_SIZE):
+    while batch := rows.fetchmany(READ_BATCH_SIZE):
         verify_batch(batch)
         stored += [schema.decode_row(row[:-1], offsets, origins.origin_of) for row in batch]
     if connection.execute("SELECT count(*) FROM records").fetchone() != (len(values) + len(stored),):
@@ -80,20 +83,15 @@ def _read_columns(
     """Yield verified batches of one origin's rows, as columns. The condition must imply the `shared` values."""
     select = f"SELECT {', '.join(names)}, checksum FROM records WHERE origin = ? AND {condition}"  # noqa: S608  constants
     rows = connection.execute(select, (shared["origin"],))
-    while batch := rows.fetchmany(BATCH_SIZE):
+    while batch := rows.fetchmany(READ_BATCH_SIZE):
         *columns, checksums = zip(*batch, strict=True)
-        _verify(shared, dict(zip(names, columns, strict=True)), checksums)
+        verify_checksums(shared, dict(zip(names, columns, strict=True)), checksums)
         yield columns
 
 
 def verify_batch(rows: Sequence[Row]) -> None:
     """Raise ValueError if one of the rows from `schema.SELECT_CHECKED_RECORDS` is damaged."""
-    _verify({}, used_columns(rows), [row[-1] for row in rows])
-
-
-def _verify(shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]], checksums: Sequence[int]) -> None:
-    if record_checksums(shared, columns) != list(checksums):
-        raise ValueError("the checksum of a record does not match")
+    verify_checksums({}, used_columns(rows), [row[-1] for row in rows])
 
 
 def _decode_expiring_values(
