@@ -159,24 +159,19 @@ async def test_a_node_stays_in_its_load_balancer_if_the_writable_member_is_not_b
 
 
 @pytest.mark.real
-async def test_a_draining_node_fails_the_health_checks_of_load_balancers_but_not_those_of_clients(tmp_path):
+async def test_a_draining_node_fails_the_health_check_of_every_caller(tmp_path):
     async with draining_node(tmp_path) as (a, _, channel):
         check = health_pb2_grpc.HealthStub(channel).Check
         assert (await check(health_pb2.HealthCheckRequest())).status == NOT_SERVING
         assert (await check(health_pb2.HealthCheckRequest(service="gossip.v1.KeyValueService"))).status == NOT_SERVING
         servicer = a._servers.standard_services[1].health  # noqa: SLF001  Python cannot omit its user agent
-        for header, expected in (("user-agent", NOT_SERVING), ("gossip-client", SERVING)):
+        for header in ("user-agent", "gossip-client"):
             caller = Mock(**{"invocation_metadata.return_value": [(header, "kube-probe/1.34")]})
-            assert (await servicer.Check(health_pb2.HealthCheckRequest(), caller)).status == expected
+            assert (await servicer.Check(health_pb2.HealthCheckRequest(), caller)).status == NOT_SERVING
 
 
-@pytest.mark.parametrize("node_release", ["current", "0.7.0"])
-async def test_writes_that_time_out_at_a_hung_disk_stop_no_reads_of_a_fail_fast_client(
-    tmp_path, monkeypatch, node_release
-):
+async def test_writes_that_time_out_at_a_hung_disk_stop_no_reads_of_a_fail_fast_client(tmp_path, monkeypatch):
     monkeypatch.setattr(breaker, "REOPEN_BACKOFF", Backoff(3600, 3600))
-    if node_release == "0.7.0":
-        monkeypatch.setattr("gossip_grpc.node.server.diagnostics.health._may_be_client_library", lambda _: False)
     monkeypatch.setattr(disk.DiskMonitor, "check_write", lambda *_, **__: None)  # as early in a stall
     async with draining_node(tmp_path) as (a, _, _), AsyncClient(a.client_address, fail_fast=True) as client:
         await client.kv.get("flag", timeout=CALL_TIMEOUT)

@@ -6,7 +6,6 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, NamedTuple
 
-from gossip_grpc.common.client_names import CLIENT
 from gossip_grpc.common.responses import CLUSTER, VOTE
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
@@ -14,7 +13,7 @@ from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.node.server.diagnostics.majority import describe_lost_majority
-from gossip_grpc.node.server.methods import Caller, host_of
+from gossip_grpc.node.server.methods import host_of
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.process.runtime.standard_services import health_pb2
 
@@ -68,11 +67,6 @@ def count_members(engine: Engine) -> tuple[int, int]:
     return len(states) - states.count(MemberState.LEFT), states.count(MemberState.ALIVE)
 
 
-def _may_be_client_library(caller: Caller) -> bool:
-    """Whether a health check may come from this project's clients, which stop reading from a node that fails it."""
-    return CLIENT in dict(caller.invocation_metadata() or ())
-
-
 class HealthServicer:
     """Serves grpc.health.v1. It replaces the servicer of grpcio-health-checking, which does not limit watchers.
 
@@ -108,7 +102,7 @@ class HealthServicer:
         self._has_ended = True
 
     async def Check(self, request: health_pb2.HealthCheckRequest, context: Any) -> health_pb2.HealthCheckResponse:
-        metadata, status = {CLUSTER: self._cluster}, self._status
+        metadata = {CLUSTER: self._cluster}
         if (node := self.node) is not None:  # a probe needs no token, so it cannot call GetStatus
             state = node.sync_state
             metadata |= {"gossip-sync-status": state.status.lower(), "gossip-sync-problem": state.problem}
@@ -118,12 +112,10 @@ class HealthServicer:
                 metadata[VOTE] = "counts" if node.engine.conditions.rules.has_vote() else "pending"
             if node.disk.problem and node.engine.ready and not self._has_ended:
                 metadata["gossip-disk-problem"] = DISK_PROBLEM  # the cause may name a path
-                if not request.service and _may_be_client_library(context):
-                    status = health_pb2.HealthCheckResponse.SERVING
         context.set_trailing_metadata(tuple(metadata.items()))
         if request.service not in self._services:
             raise NotFoundError(f"there is no service {request.service[:200]!r} here; omit it to check the whole node")
-        return health_pb2.HealthCheckResponse(status=status)
+        return health_pb2.HealthCheckResponse(status=self._status)
 
     async def List(self, _: object, __: object) -> Any:
         """Return the health of all services. Older versions of grpcio-health-checking lack this method."""
