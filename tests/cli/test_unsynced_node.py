@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
+import sqlite3
 from collections.abc import AsyncIterator
+from contextlib import closing
 from pathlib import Path
 from typing import Any
 
@@ -69,17 +71,6 @@ async def test_the_backup_of_an_empty_node_is_refused(alone: Node, nightly: Path
             await anext(client.backup())
 
 
-async def test_a_nodes_own_writes_replace_a_backup_only_on_request(alone: Node, nightly: Path) -> None:
-    await alone.kv.put("flag/local", "on")
-    new = nightly.with_name("new.db")
-    for target in ([nightly, "--force"], [new, "--force"], ["-"]):
-        refused = await run("backup", *target, at=[alone])
-        assert (refused.exit_code, refused.stdout, is_untouched(nightly)) == (3, "", True)
-    for target, *flags in ([new], [nightly, "--force", "--allow-unsynced"]):
-        assert "only this node's own writes" in (await run("backup", target, *flags, at=[alone])).stderr
-        assert keys_of(target) == ["flag/local"]
-
-
 async def test_a_backup_comes_from_the_address_that_is_in_sync(alone: Node, nightly: Path) -> None:
     await alone.kv.put("flag/local", "on")
     async with Node(config()) as good:
@@ -88,12 +79,27 @@ async def test_a_backup_comes_from_the_address_that_is_in_sync(alone: Node, nigh
     assert (done.stderr, keys_of(nightly)) == ("", ["flag/sale"])
 
 
-async def test_a_site_that_restarts_offline_is_backed_up_with_a_warning(nightly: Path, tmp_path: Path) -> None:
+async def test_a_site_that_restarts_offline_is_backed_up_only_on_request(nightly: Path, tmp_path: Path) -> None:
     disk = str(tmp_path / "b")
     async with Node(config()) as head, Node(config("b", head, data_dir=disk)) as branch:
         await head.kv.put("flag/sale", "on")
         await agree(head, branch)
     async with without_seeds(data_dir=disk) as branch:
         await branch.wait_ready()
-        done = await run("backup", nightly, "--force", at=[branch])
-    assert ("may lack recent writes" in done.stderr, keys_of(nightly)) == (True, ["flag/sale"])
+        new = nightly.with_name("new.db")
+        for command in (["backup", nightly, "--force"], ["backup", new], ["backup", "-"]):
+            refused = await run(*command, at=[branch])
+            assert (refused.exit_code, refused.stdout, "--allow-unsynced" in refused.stderr) == (3, "", True)
+        assert (is_untouched(nightly), new.exists()) == (True, False)
+        await run("backup", nightly, "--force", "--allow-unsynced", at=[branch])
+    assert keys_of(nightly) == ["flag/sale"]
+
+
+async def test_a_database_that_was_damaged_under_its_node_replaces_no_backup(nightly: Path, tmp_path: Path) -> None:
+    database = tmp_path / "a" / "state.db"
+    async with Node(config(data_dir=str(database.parent))) as node:
+        await node.kv.put("flag/sale", "on")
+        with closing(sqlite3.connect(database)) as connection, connection:
+            connection.execute("UPDATE records SET value = 'oo' WHERE key = 'flag/sale'")
+        refused = await run("backup", nightly, "--force", at=[node])
+    assert (refused.exit_code != 0, "is damaged" in refused.stderr, is_untouched(nightly)) == (True, True, True)

@@ -18,7 +18,7 @@ earlier, new = latest.with_stem(f"{latest.stem}-earlier"), folder / f".{latest.n
 # Scripts expect a backup on demand under the weekday's name too, so the scheduled one moves aside.
 must_keep = not is_scheduled and latest.exists() and not earlier.exists()
 
-# With --force, the command also rejects a node that has never synced. The file appears only when it is complete.
+# The command rejects a node that is not in sync. The file appears only when it is complete.
 backup = subprocess.Popen(["gossip-grpc", "backup", "--force", new if must_keep else latest])
 signal.signal(signal.SIGTERM, lambda *_: backup.terminate())  # PID 1 ignores a signal that has no handler
 if code := backup.wait():

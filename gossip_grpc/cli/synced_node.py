@@ -1,0 +1,44 @@
+"""Chooses the node that `backup` and `kv dump` read from, so that stale data never passes for the cluster's."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from contextlib import ExitStack, contextmanager, suppress
+from dataclasses import replace
+from typing import TYPE_CHECKING
+
+import click
+
+from gossip_grpc.cli.base import EXIT_UNAVAILABLE, SharedOptions, fail
+from gossip_grpc.errors import GossipError
+
+if TYPE_CHECKING:
+    from gossip_grpc.client import Client
+
+allow_unsynced_option = click.option(
+    "--allow-unsynced", is_flag=True, help="Accept a node that is not in sync, and so may lack writes of other nodes."
+)
+
+
+@contextmanager
+def connect_to_synced_node(settings: SharedOptions, *, allow_unsynced: bool) -> Iterator[Client]:
+    """Yield a client of a node that is in sync, or else exit. With `allow_unsynced`, any node is the last resort."""
+    with ExitStack() as stack:
+        client = stack.enter_context(settings.client())
+        problem, chosen = _describe_problem(client), client
+        # A client of one address cannot fail over to a node that is not in sync.
+        others = [address for address in client.addresses if address != client.address]
+        for address in [client.address, *others] if others else []:
+            with suppress(GossipError):
+                candidate = stack.enter_context(replace(settings, address=(address,)).client())
+                if not _describe_problem(candidate):
+                    problem, chosen = "", candidate
+                    break
+        if problem and not allow_unsynced:
+            fail(f"{problem}, so its data may be stale. Use another node, or --allow-unsynced", code=EXIT_UNAVAILABLE)
+        yield chosen
+
+
+def _describe_problem(client: Client) -> str:
+    status = client.status()
+    return f"node {status.node_id} {status.sync.problem}" if status.sync and status.sync.problem else ""
