@@ -9,10 +9,8 @@ import itertools
 import json
 import queue
 import threading
-import time
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
-from functools import partial
 from types import SimpleNamespace
 
 import grpc
@@ -21,7 +19,6 @@ from grpc import StatusCode
 
 from gossip_grpc import AsyncClient, BlockingNode, Client
 from gossip_grpc.client.streaming import channels
-from gossip_grpc.client.streaming.balancing import retried_writes
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from tests.support.nodes import config, until, wait_until
@@ -50,7 +47,6 @@ class Instance:
             "US": grpc.unary_stream_rpc_method_handler(lambda *call: iter([self.respond(*call)])),
             "SU": grpc.stream_unary_rpc_method_handler(self.respond),
             "SS": grpc.stream_stream_rpc_method_handler(lambda *call: iter([self.respond(*call)])),
-            "Upload": grpc.stream_unary_rpc_method_handler(self.upload),
             "Echo": grpc.stream_stream_rpc_method_handler(self.echo),
         }
         self.server = grpc.server(ThreadPoolExecutor(4), [grpc.method_handlers_generic_handler("Shop", handlers)])
@@ -62,10 +58,6 @@ class Instance:
         self.calls += 1
         self._before(context)
         return b"%d %b" % (self.port, request)
-
-    def upload(self, requests, context):
-        self._before(context)
-        return b"".join(requests)
 
     def echo(self, requests, context):
         self.calls += 1
@@ -213,7 +205,7 @@ async def test_wait_for_ready_reaches_a_replacement_and_other_calls_fail_meanwhi
         assert shop.add().port == await waiting
 
 
-@pytest.mark.parametrize("form", ["unary", "stream_stream", "aio write"])
+@pytest.mark.parametrize("form", ["unary", "unary_stream", "aio unary"])
 async def test_a_retry_policy_keeps_the_balancing_and_retries_at_another_instance(shop, form):
     good, failing = {shop.add().port, shop.add().port}, shop.add(overloaded)
     async with shop.connect(form, retry_config(maxAttempts=5)) as channel, asyncio.timeout(DEADLINE):
@@ -283,29 +275,27 @@ async def test_a_sent_call_is_not_repeated_even_if_the_server_reports_a_failed_c
     assert sum(instance.calls for instance in instances) == 1
 
 
-async def test_a_stream_is_retried_while_its_iterator_waits_but_not_after_a_response(shop):
-    failing = iter([True, False, False, True] * 2)
-    instance = shop.add(lambda context: next(failing) and overloaded(context))
-    async with shop.connect("blocking", retry_config(maxAttempts=5)) as channel:
-        requests = queue.SimpleQueue()
-        responses = channel.stream_stream("/Shop/Echo")(iter(requests.get, None), timeout=DEADLINE)
-        for request in b"1", b"2":
-            requests.put(request)
-            assert next(responses) == request
-        requests.put(b"3")
-        with pytest.raises(grpc.RpcError, match="overloaded"):
-            next(responses)
-        requests.put(None)
-    async with shop.connect("aio", retry_config(maxAttempts=5)) as channel:
-        running = channel.stream_stream("/Shop/Echo")(timeout=DEADLINE)
-        for request in b"1", b"2":
-            await running.write(request)
-            assert await running.read() == request
-        await running.write(b"3")
-        assert await code_of(running.read()) is StatusCode.UNAVAILABLE
-        with pytest.raises(asyncio.InvalidStateError):
-            await running.write(b"4")
-    assert instance.calls == 4
+@pytest.mark.parametrize("form", BLOCKING_FORMS[4:] + ASYNC_FORMS[2:])
+async def test_a_retry_policy_does_not_apply_to_a_request_stream(shop, form):
+    instance = shop.add(overloaded)
+    async with shop.connect(form, retry_config()) as channel:
+        assert (await code_of(call(channel, form)), instance.calls) == (StatusCode.UNAVAILABLE, 1)
+        unary = "aio unary" if form in ASYNC_FORMS else "unary"
+        assert (await code_of(call(channel, unary)), instance.calls) == (StatusCode.UNAVAILABLE, 3)
+
+
+@pytest.mark.parametrize("form", ["stream_unary", "aio write"])
+async def test_request_streams_under_a_retry_policy_are_balanced_over_the_same_connections(shop, form):
+    connections = set()
+    ports = {shop.add(lambda context: connections.add(context.peer())).port for _ in range(2)}
+    shop.add_unreachable()
+    async with shop.connect(form, retry_config()) as channel, asyncio.timeout(DEADLINE):
+        await until(lambda: channel.target.count(",") == 2)
+        for each in form, "aio unary" if form in ASYNC_FORMS else "unary":
+            answered = set()
+            while answered != ports:
+                answered.add(await call(channel, each))
+    assert len(connections) == 2
 
 
 @pytest.mark.parametrize("code", [StatusCode.UNAVAILABLE, StatusCode.CANCELLED])
@@ -551,53 +541,6 @@ async def test_a_stream_that_opentelemetry_has_made_a_generator_can_be_cancelled
         instrumentor.uninstrument()
 
 
-class Tracing(grpc.aio.StreamUnaryClientInterceptor):
-    async def intercept_stream_unary(self, continuation, details, requests):
-        return await continuation(details, requests)
-
-
-@pytest.mark.long
-@pytest.mark.parametrize("interceptors", [None, [Tracing()]], ids=["plain", "traced"])
-async def test_an_upload_that_is_rejected_during_a_write_does_not_hang(shop, interceptors, monkeypatch):
-    """Only a few writes meet the end of their attempt, so this takes many calls."""
-    monkeypatch.setattr(grpc.aio, "insecure_channel", partial(grpc.aio.insecure_channel, interceptors=interceptors))
-    rejected = set()
-
-    def reject_once(context):
-        if (name := dict(context.invocation_metadata())["call"]) not in rejected:
-            rejected.add(name)
-            overloaded(context)
-
-    shop.add(reject_once)
-    requests = [b"%d," % number for number in range(10)]
-    async with shop.connect("aio", retry_config()) as channel:
-        upload, calls = channel.stream_unary("/Shop/Upload"), []
-        for number in range(200):
-            calls.append(upload(iter(requests), metadata=[("call", str(number))], timeout=DEADLINE))
-            await asyncio.sleep(0.01)
-        responses = await asyncio.gather(*calls)
-    assert responses.count(b"".join(requests)) > 190  # the manual warns that gRPC can still drop a request
-
-
-@pytest.mark.parametrize("form", ["stream_unary", "stream_stream", "aio stream_unary", "aio write"])
-async def test_a_blocked_write_pauses_its_stream_only_under_a_retry_policy(shop, form, monkeypatch):
-    shop.add()
-    monkeypatch.setattr(retried_writes, "BLOCKED_WRITE", 0.0)
-    async with shop.connect(form, retry_config()) as channel:
-        started = time.monotonic()
-        await call(channel, form)
-        assert time.monotonic() - started > 2 * retried_writes.REPLAY_PAUSE
-    monkeypatch.setattr(retried_writes, "REPLAY_PAUSE", DEADLINE)
-    async with shop.connect(form) as channel:
-        await call(channel, form)
-
-
-def test_only_blocked_writes_pause_a_stream_and_only_a_few_times():
-    pacer = retried_writes.ReplayPacer(has_retry_policy=True)
-    assert not pacer.take_pause(0.001)
-    assert sum(pacer.take_pause(0.02) for _ in range(100)) == pytest.approx(0.4)
-
-
 @pytest.mark.parametrize("form", ["unary", "future", "aio unary"])
 async def test_concurrent_calls_each_retry_at_the_other_instance_over_shared_connections(shop, form):
     connections = set()
@@ -613,11 +556,3 @@ async def test_concurrent_calls_each_retry_at_the_other_instance_over_shared_con
         assert await asyncio.gather(*(call_often() for _ in range(6))) == [{good.port}] * 6
         [pool] = channel._balancer.list_subchannels()  # noqa: SLF001  a leak would show only after hundreds of calls
         assert (len(connections), pool.lane_count <= 12) == (1, True)
-
-
-async def test_a_retry_policy_that_covers_a_request_stream_is_logged_once(shop, caplog):
-    shop.add()
-    async with shop.connect("unary", retry_config()) as channel:
-        for form in "unary", "unary_stream", "stream_unary", "stream_unary":
-            await call(channel, form)
-    assert ["/Shop/SU" in text for text in caplog.messages if "request stream" in text] == [True]

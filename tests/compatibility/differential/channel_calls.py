@@ -100,8 +100,6 @@ class Shop:
         if not context.add_callback(self.ended[name].set):
             return
         self.started[name].set()
-        if outcome == "rejected once" and is_first:
-            context.abort(StatusCode.UNAVAILABLE, outcome)
         request = requests if isinstance(requests, bytes) else b"".join(requests)
         if request == b"abc":
             self.stored[name].set()
@@ -325,13 +323,12 @@ class Script:
                 step = f"{config}, interceptor {placement}" if placement else config
                 forms = list(BLOCKING_FORMS if around else channels)
                 outcomes = ["ok with metadata", "not found", "unavailable after headers"] if placement else OUTCOMES
-                outcomes = outcomes + ["rejected once"] * (config == "retries")
+                if config == "retries":  # a plain channel also retries request streams, and may then drop a request
+                    forms = [form for form in forms if (BLOCKING_FORMS | ASYNC_FORMS)[form][0].startswith("unary")]
                 for outcome in outcomes:
                     await self.observe(calls := self.plan(channels, f"{step}, {outcome}", outcome, forms), self.shop)
                     for call in calls:
                         call.seen["intercepted"] = counts[call.name]
-                        if outcome == "rejected once":  # gRPC's retry sometimes drops a request that was being written
-                            del call.seen["responses"]
 
     async def try_mistakes(self, channels, step, **options):
         """The errors that a program can cause."""

@@ -14,6 +14,9 @@ policy such as `weighted_round_robin`, must see all instances. They then share o
 A pool has a single round-robin position, which concurrent calls would advance between the attempts of a call. So a call
 with a retry policy borrows a *lane*: a gRPC channel to the pool's addresses that no other call is using.
 
+gRPC silently drops a request that is written while a retry replays the earlier ones (as of grpcio 1.86). A service
+config does not say which methods have request streams, so their calls use the pool's *twin*, which has no retry policy.
+
 `attempts.py` applies the two rules to all call forms. `blocking_calls.py` and `async_calls.py` only wait, and pass the
 application's operations to the current attempt. The scope is frozen: further policies belong to xDS.
 """

@@ -13,8 +13,8 @@ from grpc import ChannelConnectivity, StatusCode, aio
 
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.requests import Requests, Serializer, WrittenRequests
-from gossip_grpc.client.streaming.balancing.retried_writes import guard_writes
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
+from gossip_grpc.client.streaming.balancing.write_status import keep_status
 
 Metadata: TypeAlias = Iterable[tuple[str, Any]] | None
 
@@ -52,8 +52,6 @@ class Method:
         self.has_request_stream = kind.startswith("stream")
         self.serializer = request_serializer
         self.config = balancer.config.find_method(method)
-        if self.has_request_stream and self.config.has_retry_policy:
-            balancer.config.warn_of_retried_stream(method)
         self._path = method
         self._options = {"response_deserializer": response_deserializer}
         if _registered_method:
@@ -64,7 +62,7 @@ class Method:
         make_callable = getattr(subchannel.channel, kind or self.kind)
         method = make_callable(self._path, request_serializer=serializer, **self._options)
         if self.has_request_stream and isinstance(subchannel.channel, aio.Channel):
-            guard_writes(method, has_retry_policy=self.config.has_retry_policy)
+            keep_status(method)
         return method
 
     def keep_request(self, request: Any) -> Requests:
@@ -129,7 +127,9 @@ class Attempts:
     def start(self, subchannel: Subchannel, form: str = "__call__") -> Any:
         """Make an attempt with this method of gRPC's callable. It fails instead of waiting for a broken connection."""
         self.return_lane()
-        if self._may_have_retried and subchannel.address:
+        if self.method.has_request_stream and self.method.config.has_retry_policy and subchannel.address:
+            subchannel = self._balancer.open_for_request_streams(subchannel)
+        elif self._may_have_retried and subchannel.address:
             # This attempt replaces only the last of gRPC's, so that the instances never get more than `maxAttempts`.
             subchannel = self._balancer.open_without_retries(subchannel.address)
         elif "," in subchannel.address and not self._balancer.config.has_grpc_policy:

@@ -139,6 +139,13 @@ class Balancer(Generic[S_co]):
                 subchannel = self._without_retries[address] = self._open(address, (("grpc.enable_retries", 0),))
             return subchannel
 
+    def open_for_request_streams(self, pool: Subchannel) -> Subchannel:
+        """Return a pool's twin, which has no retry policy. A failed twin is replaced, so that it has no backoff."""
+        with self.lock.get():
+            if pool.twin is None or pool.twin.read_state() is ChannelConnectivity.TRANSIENT_FAILURE:
+                pool.twin = self._open(pool.address, self.config.omit_retry_policies())
+            return pool.twin
+
     def borrow_lane(self, pool: Subchannel) -> Subchannel | None:
         """Return a lane of a pool, which the caller must give back; None if all are in use."""
         with self.lock.get():

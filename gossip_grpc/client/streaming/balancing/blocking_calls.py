@@ -16,7 +16,6 @@ from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.streaming.balancing.attempts import Attempts, Method, Wait
 from gossip_grpc.client.streaming.balancing.blocking_waits import BlockingWaits, QueuedCall
 from gossip_grpc.client.streaming.balancing.requests import BlockingRequests, Requests
-from gossip_grpc.client.streaming.balancing.retried_writes import ReplayPacer
 from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE
 from gossip_grpc.process.runtime.process import current_process
 
@@ -53,8 +52,7 @@ class BlockingMethod:
         request = args[0] if args else options.pop(name)
         requests: Requests
         if method.has_request_stream:
-            pacer = ReplayPacer(has_retry_policy=method.config.has_retry_policy)
-            requests = BlockingRequests(request, method.serializer, method.balancer.config.retry_buffer_bytes, pacer)
+            requests = BlockingRequests(request, method.serializer, method.balancer.config.retry_buffer_bytes)
         else:
             requests = method.keep_request(request)
         return Attempts(method, requests, *args[1:], **options)

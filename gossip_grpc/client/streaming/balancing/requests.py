@@ -8,12 +8,9 @@ from __future__ import annotations
 
 import asyncio
 import threading
-import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
 from typing import Any, TypeAlias
-
-from gossip_grpc.client.streaming.balancing.retried_writes import ReplayPacer
 
 _REQUEST_OVERHEAD_BYTES = 128
 """Counted for each kept request, so that empty ones are bounded too."""
@@ -119,10 +116,9 @@ class _StreamedRequests(Requests):
 class BlockingRequests(_StreamedRequests):
     """The requests of a blocking call with a request stream."""
 
-    def __init__(self, source: Iterator[Any], serializer: Serializer, max_bytes: int, pacer: ReplayPacer) -> None:
+    def __init__(self, source: Iterator[Any], serializer: Serializer, max_bytes: int) -> None:
         super().__init__(serializer, max_bytes)
         self._source = source
-        self._pacer = pacer
         self._reading = threading.Lock()
 
     def open_feed(self) -> tuple[Any, Serializer]:
@@ -133,10 +129,7 @@ class BlockingRequests(_StreamedRequests):
     def _iterate(self, feed: _Feed) -> Iterator[Any]:
         while True:
             while feed.unsent:
-                started = time.monotonic()
                 yield feed.take()
-                if pause := self._pacer.take_pause(time.monotonic() - started):
-                    time.sleep(pause)
             with self._reading:
                 if feed.unsent:
                     continue

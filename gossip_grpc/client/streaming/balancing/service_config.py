@@ -10,7 +10,6 @@ from typing import Any
 
 import grpc
 
-from gossip_grpc.client.logs import client_log
 from gossip_grpc.process.security.tls import Options
 
 DEFAULT_RETRY_BUFFER_BYTES = 256 * 1024
@@ -46,7 +45,6 @@ class ServiceConfig:
         self.retry_buffer_bytes = int(values.get("grpc.per_rpc_retry_buffer_size", DEFAULT_RETRY_BUFFER_BYTES))
         self.is_valid = True
         self.shares_connections = not (has_tls or values.get("grpc.use_local_subchannel_pool"))
-        self._warned_paths: set[str | bytes] = set()
         self._has_retries = bool(values.get("grpc.enable_retries", True))
         self._methods: dict[tuple[str, str], MethodConfig] = {}
         self._policy_name = str(values.get(_POLICY_NAME, "round_robin"))
@@ -101,15 +99,12 @@ class ServiceConfig:
         names = (service, method), (service, ""), ("", "")
         return next((self._methods[name] for name in names if name in self._methods), MethodConfig())
 
-    def warn_of_retried_stream(self, path: str | bytes) -> None:
-        """Log once for each method that its retry policy can lose a request."""
-        if path not in self._warned_paths:
-            self._warned_paths.add(path)
-            client_log.warning(
-                "the retry policy covers the request stream of %s, and gRPC can silently drop a request when it "
-                "retries a stream; leave this method out of the policy if every request matters",
-                path,
-            )
+    def omit_retry_policies(self) -> Options:
+        """Return the option that overrides the service config with one that has no retry policy."""
+        config = json.loads(next(value for name, value in self._options if name == _SERVICE_CONFIG))
+        for entry in config["methodConfig"]:
+            entry.pop("retryPolicy", None)
+        return ((_SERVICE_CONFIG, json.dumps(config)),)
 
     def _extract(self, text: str | bytes) -> str:
         """Read a service config, and return it without the parts that gRPC must not apply as well."""

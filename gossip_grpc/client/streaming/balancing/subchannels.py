@@ -32,6 +32,7 @@ class Subchannel:
         free_lanes: the lanes of a pool that no call is using. None stands for the pool's own channel.
         lane_count: the number of lanes that were opened.
         is_shared: whether calls without a lane use the pool's own channel.
+        twin: the channel to the same addresses for request streams, once one that a retry policy covers has started.
     """
 
     max_lane_addresses = 2_048
@@ -43,6 +44,7 @@ class Subchannel:
         self.free_lanes: list[Subchannel | None] = [None]
         self.lane_count = 0
         self.is_shared = False
+        self.twin: Subchannel | None = None
 
     def read_state(self) -> ChannelConnectivity:
         """Return the connectivity, and connect an idle channel."""
