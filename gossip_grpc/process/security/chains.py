@@ -1,105 +1,115 @@
-"""Finds out until when a chain that TLS has once accepted leads to a trusted CA. This module does no IO.
+"""Finds out until when a chain leads to a trusted CA. This module does no IO.
 
-It follows signatures instead of names, which TLS libraries compare in different ways. A certificate that it cannot read
-or verify vouches for nothing, and it knows every algorithm that the engines accept.
+TLS libraries answer that only during a handshake, and `cryptography.x509.verification` rejects chains that they accept,
+such as those with an Ed25519 CA. So this module follows the signatures, and leaves all other rules to the handshake.
 """
 
 from __future__ import annotations
 
-import base64
-import contextlib
-import re
+from collections.abc import Sequence
+from contextlib import suppress
 from functools import lru_cache
 from math import inf
+from typing import Any
 
+from cryptography import x509
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
-from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
-from cryptography.hazmat.primitives.serialization import load_der_public_key
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
-from gossip_grpc.process.security.client_certificates import Certificate
+from gossip_grpc.process.security.client_certificates import (
+    UNREADABLE,
+    list_alternative_names,
+    list_common_names,
+    read_extensions,
+)
 
 MAX_CHAIN_LENGTH = 16
-
-_PEM_BLOCK = re.compile(rb"-----BEGIN [A-Z0-9 ]*CERTIFICATE-----(.*?)-----END", re.DOTALL)
-_DIGESTS = hashes.SHA256(), hashes.SHA384(), hashes.SHA512(), hashes.SHA224(), hashes.SHA1()  # noqa: S303  TLS allows it
 
 
 @lru_cache(maxsize=10_000)
 def find_trust_end(authorities: bytes, leaf: bytes, *issuers: bytes) -> float:
-    """Return the Unix time at which a caller's chain expires; minus infinity if no CA vouches for it. All are PEM."""
+    """Like `find_chain_end`, for a caller's certificates in PEM."""
     if not (found := _parse_certificates(leaf)):
         return -inf
-    trusted = _parse_authorities(authorities)
-    sent = [each for each in _parse_certificates(b"\n".join(issuers))[:MAX_CHAIN_LENGTH] if each.is_ca]
-    best, ends, pending = -inf, {found[0]: _read_end(found[0])}, found[:1]
+    sent = _parse_certificates(b"\n".join(issuers))[:MAX_CHAIN_LENGTH]
+    return find_chain_end(found[0], sent, _parse_authorities(authorities))
+
+
+def find_chain_end(
+    leaf: x509.Certificate, intermediates: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]
+) -> float:
+    """Return the Unix time at which a chain expires; minus infinity if no trusted certificate vouches for it."""
+    sent = [each for each in intermediates if _is_ca(each)]
+    # A trusted certificate that says CA:FALSE is pinned: it admits only its owner.
+    anchors = [each for each in trusted if _is_ca(each) is not False]
+    best, ends, pending = -inf, {leaf: leaf.not_valid_after_utc.timestamp()}, [leaf]
     while pending:
         issued = pending.pop()
-        key = _find_signing_key(issued, [*trusted, *sent])
-        for anchor in trusted:
-            end = min(ends[issued], _read_end(anchor))
-            # A certificate that says CA:FALSE is pinned: it admits only its owner.
-            if end > best and (anchor.body == issued.body or (anchor.is_ca is not False and anchor.public_key == key)):
-                best = end
-        for issuer in sent:
-            end = min(ends[issued], _read_end(issuer))
-            if end > max(best, ends.get(issuer, -inf)) and issuer.public_key == key:
+        if issued in trusted:
+            best = max(best, ends[issued])
+            continue
+        for issuer in list_signers(issued, [*anchors, *sent]):
+            end = min(ends[issued], issuer.not_valid_after_utc.timestamp())
+            if issuer in anchors:
+                best = max(best, end)
+            elif end > max(best, ends.get(issuer, -inf)):
                 ends[issuer] = end
                 pending.append(issuer)
     return best
 
 
+def list_signers(issued: x509.Certificate, candidates: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """Return the candidates whose key has signed a certificate.
+
+    TLS libraries differ in which spellings of a name they take as equal, so any candidate may be the signer. But each
+    wrong key takes milliseconds, so those with the issuer's exact name go first.
+    """
+    named = []
+    for each in candidates:
+        with suppress(*UNREADABLE):
+            named += [each] * (each.subject == issued.issuer)
+    return [each for each in named if _has_signed(each, issued)] or [
+        each for each in candidates if _has_signed(each, issued)
+    ]
+
+
 def list_issuer_names(authorities: bytes) -> list[str]:
     """Return the names by which an access file knows the trusted certificates that can issue others."""
-    issuers = [each for each in _parse_authorities(authorities) if each.is_ca is not False]
-    names = [name for each in issuers for name in [*each.dns_names, *each.uris] or each.common_names]
-    return [name.decode(errors="replace") for name in names]
+    names = []
+    for each in _parse_authorities(authorities):
+        with suppress(*UNREADABLE):
+            dns_names, uris = list_alternative_names(each)
+            names += ([*dns_names, *uris] or list_common_names(each)) if _is_ca(each) is not False else []
+    return names
 
 
-def _parse_certificates(pem: bytes) -> list[Certificate]:
-    found = []
-    for block in _PEM_BLOCK.findall(pem):
-        with contextlib.suppress(ValueError):
-            found.append(Certificate(base64.b64decode(block)))
-    return found
+def _parse_certificates(pem: bytes) -> list[x509.Certificate]:
+    try:
+        return list(x509.load_pem_x509_certificates(pem))
+    except (ValueError, x509.InvalidVersion):
+        return []
 
 
 _parse_authorities = lru_cache(maxsize=4)(_parse_certificates)
 
 
-@lru_cache(maxsize=1024)
-def _read_end(certificate: Certificate) -> float:
-    try:
-        return certificate.read_expiry().timestamp()
-    except ValueError:  # an unusual form of the time, which the handshake has checked
-        return inf
-
-
-def _find_signing_key(issued: Certificate, candidates: list[Certificate]) -> bytes | None:
-    """The named issuer is tried first, because each wrong key takes milliseconds."""
-    keys = (each.public_key for each in sorted(candidates, key=lambda each: each.subject != issued.issuer))
-    return next((key for key in keys if _has_signed(key, issued.body, issued.signature)), None)
+def _is_ca(certificate: x509.Certificate) -> bool | None:
+    """Return None if the certificate has no readable basic constraints."""
+    with suppress(*UNREADABLE):
+        return bool(read_extensions(certificate)[x509.BasicConstraints].ca)
+    return None
 
 
 @lru_cache(maxsize=10_000)  # outlasts a change of the CAs, after which all open streams are checked again
-def _has_signed(public_key: bytes, body: bytes, signature: bytes) -> bool:
-    """Whether a key has made a signature, with any algorithm for such a key."""
+def _has_signed(issuer: x509.Certificate, issued: x509.Certificate) -> bool:
+    """Like `verify_directly_issued_by`, which demands identical names and rejects SHA-1, unlike grpcio."""
     try:
-        key = load_der_public_key(public_key)
-    except (ValueError, UnsupportedAlgorithm):
+        key: Any = issuer.public_key()
+        parameters, digest = issued.signature_algorithm_parameters, issued.signature_hash_algorithm
+        is_rsa, is_ec = isinstance(key, rsa.RSAPublicKey), isinstance(key, ec.EllipticCurvePublicKey)
+        scheme = (parameters, digest) if is_rsa else (parameters,) if is_ec else ()
+        key.verify(issued.signature, issued.tbs_certificate_bytes, *scheme)
+    except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError, AttributeError):  # or another type of key
         return False
-    schemes: list[tuple[object, ...]]
-    if isinstance(key, rsa.RSAPublicKey):
-        schemes = [(padding.PKCS1v15(), digest) for digest in _DIGESTS]
-        schemes += [(padding.PSS(padding.MGF1(digest), digest.digest_size), digest) for digest in _DIGESTS[:3]]
-    elif isinstance(key, ec.EllipticCurvePublicKey):
-        schemes = [(ec.ECDSA(digest),) for digest in _DIGESTS]
-    elif isinstance(key, ed25519.Ed25519PublicKey):
-        schemes = [()]
-    else:
-        return False
-    for scheme in schemes:
-        with contextlib.suppress(InvalidSignature, UnsupportedAlgorithm, ValueError):
-            key.verify(signature, body, *scheme)  # type: ignore[arg-type]  # it fits the key's type
-            return True
-    return False
+    return not isinstance(digest, hashes.MD5)

@@ -5,17 +5,15 @@ from __future__ import annotations
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime
-from typing import Any
+from math import inf
 
 from cryptography import x509
-from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.x509.oid import ExtendedKeyUsageOID, SignatureAlgorithmOID
 
+from gossip_grpc.process.security.chains import find_chain_end, list_signers
+from gossip_grpc.process.security.client_certificates import UNREADABLE, read_extensions
 from gossip_grpc.process.security.sources import Credentials
-
-_UNREADABLE_NAME = ValueError, TypeError, KeyError
-"""What `cryptography` raises for some names that gRPC accepts, such as the Latin-1 name of an old CA."""
 
 
 def list_flaws(credentials: Credentials, peer_names: Sequence[str]) -> Iterator[str]:
@@ -33,7 +31,7 @@ def list_flaws(credentials: Credentials, peer_names: Sequence[str]) -> Iterator[
     if leaf.not_valid_before_utc > now:
         yield "is not valid yet"
     authorities = x509.load_pem_x509_certificates(credentials.authorities) if credentials.authorities else []
-    with suppress(*_UNREADABLE_NAME):
+    with suppress(*UNREADABLE):
         if peer_names and not _is_trusted(leaf, intermediates, authorities):
             yield "is from no CA in peer_tls_ca, or lacks an intermediate certificate"
         elif _needs_invalid_issuer(leaf, intermediates, authorities, is_for_peers=bool(peer_names)):
@@ -51,7 +49,7 @@ def _needs_invalid_issuer(
     if is_for_peers:
         return not _is_trusted(leaf, _select_valid(intermediates), _select_valid(authorities))
     # Clients have their own roots, so they may not need the rest of the chain.
-    issuers = [each for each in intermediates if each.issuer != each.subject and _has_issued(each, leaf)]
+    issuers = [each for each in list_signers(leaf, intermediates) if each.issuer != each.subject]
     return any(needed and not _select_valid(needed) for needed in (issuers, authorities))
 
 
@@ -61,8 +59,8 @@ def _select_valid(certificates: Sequence[x509.Certificate]) -> list[x509.Certifi
 
 def _list_extension_flaws(leaf: x509.Certificate, peer_names: Sequence[str]) -> Iterator[str]:
     try:
-        extensions: dict[type, Any] = {type(each.value): each.value for each in leaf.extensions}
-    except (*_UNREADABLE_NAME, x509.DuplicateExtension, x509.UnsupportedGeneralNameType):
+        extensions = read_extensions(leaf)
+    except UNREADABLE:
         return  # gRPC's parser is more lenient
     if x509.KeyUsage in extensions and not extensions[x509.KeyUsage].digital_signature:
         yield "is not allowed for digital signatures (key usage)"
@@ -86,21 +84,4 @@ def has_supported_key(certificate: x509.Certificate) -> bool:
 def _is_trusted(
     leaf: x509.Certificate, intermediates: Sequence[x509.Certificate], authorities: Sequence[x509.Certificate]
 ) -> bool:
-    chain = [leaf]
-    for certificate in chain:  # also visits the issuers that it adds
-        chain += [
-            each for each in (*intermediates, *authorities) if each not in chain and _has_issued(each, certificate)
-        ]
-    return any(each in authorities for each in chain)
-
-
-def _has_issued(issuer: x509.Certificate, certificate: x509.Certificate) -> bool:
-    if certificate.issuer != issuer.subject:
-        return False
-    try:
-        certificate.verify_directly_issued_by(issuer)
-    except InvalidSignature:
-        return False
-    except (ValueError, TypeError, UnsupportedAlgorithm):
-        pass  # gRPC may know the algorithm or the encoding
-    return True
+    return find_chain_end(leaf, intermediates, authorities) > -inf

@@ -15,21 +15,27 @@ from datetime import UTC, datetime
 from typing import Any
 from weakref import WeakKeyDictionary
 
+from cryptography import x509
 from cryptography.hazmat.primitives import serialization
 
 from gossip_grpc.common.platforms.files import create_temporary_file
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.process.security.client_certificates import Certificate, is_accepted_by_grpcio
+from gossip_grpc.process.security.client_certificates import (
+    UNREADABLE,
+    evades_name_constraints,
+    list_alternative_names,
+    list_common_names,
+)
 from gossip_grpc.process.security.sources import Credentials, ReloadingCredentials
 
 _RECORD_BYTES = 16_384
 """The most data that passes a `MemoryBIO` at once, because its buffer never shrinks."""
 
-_GRPC_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=0"
-"""The ciphers that HTTP/2 allows with TLS 1.2.
+_GRPC_CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=1"
+"""The ciphers that HTTP/2 allows with TLS 1.2. The level admits RSA keys of 1,024 bits as grpcio does, but not MD5."""
 
-Any higher security level rejects SHA-1 signatures, which grpcio accepts. `is_accepted_by_grpcio` takes its place.
-"""
+_VERIFY_POLICIES = 0x80
+"""OpenSSL's X509_V_FLAG_POLICY_CHECK. Python cannot name acceptable policies, so a chain that requires one fails."""
 
 MAX_RESUMABLE_CLIENTS = 20_480
 """The size of OpenSSL's session cache for TLS 1.2, which Python cannot turn off."""
@@ -104,33 +110,35 @@ class TlsSession:
             raise ValueError("the client does not offer HTTP/2 (ALPN h2)")
         if not (encoded := self._tls.getpeercert(binary_form=True)):
             return {}
-        issuers = self._admit_certificate(leaf := Certificate(encoded), hashlib.sha256(encoded).digest())
+        try:
+            leaf = x509.load_der_x509_certificate(encoded)
+            (dns_names, uris), common_names = list_alternative_names(leaf), list_common_names(leaf)
+            issuers = self._admit_certificate(leaf, hashlib.sha256(encoded).digest())
+        except (*UNREADABLE, x509.InvalidVersion) as error:
+            raise ValueError(f"the client's certificate is not accepted: {error}") from None
         return {
-            "peer_dns": leaf.dns_names,
-            "peer_uri": leaf.uris,
-            "x509_common_name": leaf.common_names[:1] or [b""],
+            "peer_dns": [name.encode() for name in dns_names],
+            "peer_uri": [uri.encode() for uri in uris],
+            "x509_common_name": [common_names[0].encode() if common_names else b""],
             "x509_pem_cert": [ssl.DER_cert_to_PEM_cert(encoded).encode()],
             "x509_pem_cert_chain": [issuers],
         }
 
-    def _admit_certificate(self, leaf: Certificate, fingerprint: bytes) -> bytes:
+    def _admit_certificate(self, leaf: x509.Certificate, fingerprint: bytes) -> bytes:
         """Return the certificate's issuers in PEM, or raise ValueError."""
         accepted = _accepted_chains.setdefault(self._tls.context, {})
         if self._tls.session_reused:
             if fingerprint not in accepted or datetime.now(UTC) > accepted[fingerprint][0]:
-                raise ValueError("the certificate of the resumed session has expired, or was never accepted")
+                raise ValueError("it has expired since its session began, or was never accepted")
             return accepted[fingerprint][1]
         encoded = _list_issuers(self._tls)
-        chain, is_tls12 = [leaf, *map(Certificate, encoded)], self._tls.version() == "TLSv1.2"
-        if not is_accepted_by_grpcio(chain, is_tls12=is_tls12):
-            raise ValueError(
-                "the client's chain has a key, signature, usage, name or policy that gRPC does not accept; "
-                "use keys of RSA, P-256 or P-384"
-            )
+        chain = [leaf, *map(x509.load_der_x509_certificate, encoded)]
+        if evades_name_constraints(leaf, chain[1:]):
+            raise ValueError("its CA has name constraints, so it needs a subject alternative name")
         issuers = "".join(map(ssl.DER_cert_to_PEM_cert, encoded)).encode()
-        if is_tls12:
+        if self._tls.version() == "TLSv1.2":
             accepted.pop(fingerprint, None)
-            accepted[fingerprint] = min(each.read_expiry() for each in chain), issuers
+            accepted[fingerprint] = min(each.not_valid_after_utc for each in chain), issuers
             if len(accepted) > MAX_RESUMABLE_CLIENTS:
                 del accepted[next(iter(accepted))]
         return issuers
@@ -187,6 +195,7 @@ def _create_grpc_context(credentials: Credentials, *, mutual: bool) -> ssl.SSLCo
     context.set_ciphers(_GRPC_CIPHERS)
     if mutual:
         context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # as in grpcio, a trusted CA need not be a root
+        context.verify_flags |= _VERIFY_POLICIES
         context.verify_mode = ssl.CERT_REQUIRED
         context.load_verify_locations(cadata=credentials.authorities.decode("ascii", "ignore"))
     return context

@@ -7,7 +7,6 @@ import sys
 import pytest
 
 from gossip_grpc.process.security import CertificateFiles, ReloadingCredentials, tls_sessions
-from gossip_grpc.process.security.client_certificates import Certificate
 from tests.node.server.http2.test_certificates import CERTIFICATES, ROOT, TRUSTED, create_context, issue, names
 
 
@@ -30,7 +29,7 @@ def shake_hands(sessions, context, resumed=None):
     return client, server
 
 
-def test_a_session_accepts_the_certificates_that_grpcio_accepts(sessions, tmp_path):
+def test_a_session_accepts_the_certificates_that_its_engine_does(sessions, tmp_path):
     accepted = set()
     for case, (create, _) in CERTIFICATES.items():
         issued = create()
@@ -47,7 +46,7 @@ def test_only_the_newest_clients_can_resume_their_sessions(sessions, tmp_path, m
     first = [shake_hands(sessions, each) for each in contexts]
     assert all(server.identify_grpc_client() for _, server in first)
     second = [shake_hands(sessions, client.context, client.session) for client, _ in first]
-    with pytest.raises(ValueError, match="resumed session"):
+    with pytest.raises(ValueError, match="was never accepted"):
         second[0][1].identify_grpc_client()
     assert second[1][1].identify_grpc_client() == first[1][1].identify_grpc_client()
 
@@ -75,9 +74,3 @@ def test_a_large_message_leaves_no_large_buffers(sessions, tmp_path):
         sys.setprofile(previous)
     assert len(server.take_output()) > 500_000
     assert 10_000 < max(sizes) < 40_000
-
-
-@pytest.mark.parametrize("encoded", ["30800000", "300500"], ids=["indefinite length", "truncated"])
-def test_a_certificate_must_be_in_der(encoded):
-    with pytest.raises(ValueError, match="not in DER"):
-        Certificate(bytes.fromhex(encoded))

@@ -7,7 +7,6 @@ import ssl
 import time
 from math import inf
 from types import SimpleNamespace
-from unittest.mock import patch
 
 import grpc.aio
 import pytest
@@ -23,6 +22,7 @@ from tests.node.server.http2.conftest import engine, nghttp2  # noqa: F401  fixt
 from tests.node.server.http2.frames import KV, put
 from tests.node.server.http2.test_certificates import (
     CERTIFICATES,
+    GRPCIO_DIFFERS,
     IS_CA,
     PEM,
     PINNED,
@@ -51,7 +51,8 @@ def find_end(issued, *more):
 
 
 def test_every_chain_that_an_engine_accepts_stays_trusted():
-    accepted = {case: create() for case, (create, seen) in CERTIFICATES.items() if seen}
+    accepted = {case: create() for case, (create, seen) in CERTIFICATES.items() if seen or GRPCIO_DIFFERS.get(case)}
+    del accepted["issuer is a trusted certificate that is no CA"]
     assert [case for case, issued in accepted.items() if find_end(issued) < time.time()] == []
     assert find_end(PINNED_NON_CA) > time.time()
 
@@ -74,12 +75,12 @@ def test_a_chain_expires_with_its_first_certificate():
 
 def test_a_chain_costs_one_signature_for_each_link_and_none_after_a_reload():
     team, later = intermediate(IS_CA, issuer=SECOND_ROOT), issue(None, IS_CA, name="CN=later")
-    with patch.object(chains, "load_der_public_key", wraps=chains.load_der_public_key) as load_key:
-        assert find_end(issue(team, days=(-1, 99))) > time.time()
-        assert load_key.call_count == 2
-        issued = issue(team)
-        assert find_end(issued) == find_trust_end(later.pem + AUTHORITIES, issued.pem, issued.chain) > time.time()
-        assert load_key.call_count == 3
+    (verified := chains._has_signed).cache_clear()  # noqa: SLF001  each miss is one verification
+    assert find_end(issue(team, days=(-1, 99))) > time.time()
+    assert verified.cache_info().misses == 2
+    issued = issue(team)
+    assert find_end(issued) == find_trust_end(later.pem + AUTHORITIES, issued.pem, issued.chain) > time.time()
+    assert verified.cache_info().misses == 3
 
 
 def test_a_ca_may_spell_its_name_differently_than_its_certificates_do():
@@ -256,9 +257,9 @@ async def test_a_session_can_be_resumed_only_for_one_connection_age(node, tmp_pa
 @pytest.mark.parametrize("engine", ["nghttp2"], indirect=True)
 async def test_each_reason_for_a_rejected_handshake_is_logged_once(node, tmp_path, caplog):
     port = int(node.client_address.split(":")[1])
-    for case in ["expired", "Ed25519"] * 2:
+    for case in ["expired", "constrained one-word name"] * 2:
         assert await read_own_names(port, CERTIFICATES[case][0]().save(tmp_path / "client.crt")) is None
     expired, unusual = [line for line in caplog.messages if "TLS handshake failed" in line]
     assert "certificate has expired" in expired
     assert "host=127.0.0.1" in expired
-    assert "P-256" in unusual
+    assert "needs a subject alternative name" in unusual

@@ -1,4 +1,4 @@
-"""Both engines accept the same client certificates, and find the same names in them."""
+"""Which client certificates each engine accepts, and the names that it finds in them."""
 
 import asyncio
 import contextlib
@@ -109,11 +109,9 @@ PINNED_NON_CA = issue(None, x509.BasicConstraints(ca=False, path_length=None), n
 ROOTS = ROOT, SECOND_ROOT, EXPIRED_ROOT, RSA_ROOT, BEFORE_RENEWAL, RENEWED_ROOT, UNMARKED_ROOT
 TRUSTED = *ROOTS, ROOTLESS_CA, PINNED, PINNED_NON_CA
 CONSTRAINT = x509.NameConstraints([x509.DNSName("example")], None)
-POLICY, OTHER_POLICY, ANY_POLICY = (
-    x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier(each), None)])
-    for each in ("1.2.3", "1.2.4", "2.5.29.32.0")
+POLICY, OTHER_POLICY = (
+    x509.CertificatePolicies([x509.PolicyInformation(x509.ObjectIdentifier(each), None)]) for each in ("1.2.3", "1.2.4")
 )
-MAPPING = x509.UnrecognizedExtension(x509.ObjectIdentifier("2.5.29.33"), bytes.fromhex("300a 3008 06022a03 06022a04"))
 
 CERTIFICATES = {
     "plain": (lambda: issue(ROOT), "app"),
@@ -129,24 +127,24 @@ CERTIFICATES = {
     "RSA 2048": (lambda: issue(ROOT, key=rsa.generate_private_key(65537, 2048)), "app"),
     "RSA 1024": (lambda: issue(ROOT, key=rsa.generate_private_key(65537, 1024)), "app"),  # noqa: S505
     "P-384": (lambda: issue(ROOT, key=ec.generate_private_key(ec.SECP384R1())), "app"),
-    "P-521": (lambda: issue(ROOT, key=ec.generate_private_key(ec.SECP521R1())), None),
-    "Ed25519": (lambda: issue(ROOT, key=ed25519.Ed25519PrivateKey.generate()), None),
+    "P-521": (lambda: issue(ROOT, key=ec.generate_private_key(ec.SECP521R1())), "app"),
+    "Ed25519": (lambda: issue(ROOT, key=ed25519.Ed25519PrivateKey.generate()), "app"),
     "Ed448": (lambda: issue(ROOT, key=ed448.Ed448PrivateKey.generate()), None),
-    "SHA-1": (lambda: issue(RSA_ROOT, digest=hashes.SHA1), "app"),
-    "SHA-1 intermediate": (lambda: issue(intermediate(IS_CA, issuer=RSA_ROOT, digest=hashes.SHA1)), "app"),
+    "SHA-1": (lambda: issue(RSA_ROOT, digest=hashes.SHA1), None),
+    "SHA-1 intermediate": (lambda: issue(intermediate(IS_CA, issuer=RSA_ROOT, digest=hashes.SHA1)), None),
     "SHA-224": (lambda: issue(ROOT, digest=hashes.SHA224), "app"),
     "SHA-512": (lambda: issue(RSA_ROOT, digest=hashes.SHA512), "app"),
-    "SHA-3": (lambda: issue(RSA_ROOT, digest=hashes.SHA3_256), None),
+    "SHA-3": (lambda: issue(RSA_ROOT, digest=hashes.SHA3_256), "app"),
     "MD5": (lambda: issue(RSA_ROOT, digest=hashes.MD5), None),
     "MD5 intermediate": (lambda: issue(intermediate(IS_CA, issuer=RSA_ROOT, digest=hashes.MD5)), None),
     "PSS": (lambda: issue(RSA_ROOT, salt=32), "app"),
     "PSS with SHA-384": (lambda: issue(RSA_ROOT, digest=hashes.SHA384, salt=48), "app"),
-    "PSS with a long salt": (lambda: issue(RSA_ROOT, salt=64), None),
+    "PSS with a long salt": (lambda: issue(RSA_ROOT, salt=64), "app"),
     "P-224 issuer": (lambda: signed_by(ec.generate_private_key(ec.SECP224R1())), "app"),
     "P-521 issuer": (lambda: signed_by(ec.generate_private_key(ec.SECP521R1())), "app"),
     "Ed25519 issuer": (lambda: signed_by(ed25519.Ed25519PrivateKey.generate()), "app"),
-    "Ed448 issuer": (lambda: signed_by(ed448.Ed448PrivateKey.generate()), None),
-    "Brainpool issuer": (lambda: signed_by(ec.generate_private_key(ec.BrainpoolP256R1())), None),
+    "Ed448 issuer": (lambda: signed_by(ed448.Ed448PrivateKey.generate()), "app"),
+    "Brainpool issuer": (lambda: signed_by(ec.generate_private_key(ec.BrainpoolP256R1())), "app"),
     "renewed root": (lambda: issue(RENEWED_ROOT), "app"),
     "root without basic constraints": (lambda: issue(UNMARKED_ROOT), "app"),
     "sibling of a trusted intermediate": (lambda: issue(intermediate(IS_CA, issuer=FOREIGN_ROOT)), None),
@@ -157,22 +155,12 @@ CERTIFICATES = {
     "constrained personal name": (lambda: issue(intermediate(IS_CA, CONSTRAINT), name="CN=An App"), "An App"),
     "valid beyond 2049": (lambda: issue(ROOT, days=(-1, 20_000)), "app"),
     "address": (lambda: issue(ROOT, raw_names(b"\x87\4\x7f\0\0\1")), "app"),
-    "required policy": (lambda: issue(require_policy(POLICY), POLICY), "app"),
+    "required policy": (lambda: issue(require_policy(POLICY), POLICY), None),
     "missing policy": (lambda: issue(require_policy(POLICY)), None),
     "wrong policy": (lambda: issue(require_policy(POLICY), OTHER_POLICY), None),
-    "policy required from here": (lambda: issue(require_policy(after=1)), None),
     "policy required further down": (lambda: issue(require_policy(after=2)), "app"),
-    "issuer allows any policy": (lambda: issue(require_policy(ANY_POLICY), POLICY), "app"),
-    "any policy": (lambda: issue(require_policy(POLICY), ANY_POLICY), "app"),
-    "any policy inhibited": (lambda: issue(require_policy(POLICY, x509.InhibitAnyPolicy(0)), ANY_POLICY), None),
-    "mapped policy": (lambda: issue(require_policy(POLICY, MAPPING), OTHER_POLICY), "app"),
-    "policy before its mapping": (lambda: issue(require_policy(POLICY, MAPPING), POLICY), None),
-    "mapping inhibited": (
-        lambda: issue(intermediate(IS_CA, POLICY, MAPPING, issuer=require_policy(POLICY)), OTHER_POLICY),
-        None,
-    ),
-    "Latin-1 alternative name": (lambda: issue(ROOT, raw_names(b"\x82\4b\xfcro")), "büro app"),
-    "UTF-8 alternative name": (lambda: issue(ROOT, raw_names(b"\x82\5b\xc3\xbcro")), "bÃ¼ro app"),
+    "Latin-1 alternative name": (lambda: issue(ROOT, raw_names(b"\x82\4b\xfcro")), None),
+    "UTF-8 alternative name": (lambda: issue(ROOT, raw_names(b"\x82\5b\xc3\xbcro")), "büro app"),
     "zero byte in a name": (lambda: issue(ROOT, names("a\0b")), "a\0b app"),
     "malformed address": (lambda: issue(ROOT, raw_names(b"\x87\3abc")), None),
     "none": (lambda: None, None),
@@ -192,28 +180,31 @@ CERTIFICATES = {
     "for servers": (lambda: issue(ROOT, x509.ExtendedKeyUsage([Usage.SERVER_AUTH])), None),
     "for any usage": (lambda: issue(ROOT, x509.ExtendedKeyUsage([Usage.ANY_EXTENDED_KEY_USAGE])), None),
     "key only enciphers": (lambda: issue(ROOT, key_usage(2)), None),
-    "key only agrees": (lambda: issue(ROOT, key_usage(4)), None),
+    "key only agrees": (lambda: issue(ROOT, key_usage(4)), "app"),
     "unknown critical extension": (
         lambda: issue(ROOT, x509.UnrecognizedExtension(x509.ObjectIdentifier("1.2.3.4"), b"\5\0")),
         None,
     ),
     "critical OCSP extension": (lambda: issue(ROOT, x509.OCSPNoCheck()), "app"),
-    "repeated policy": (lambda: issue(ROOT, x509.CertificatePolicies([*POLICY, *POLICY])), "app"),
     "wildcard over an excluded name": (
         lambda: issue(intermediate(IS_CA, x509.NameConstraints(None, names("a.example"))), names("*.example")),
         "*.example app",
     ),
     "issuer is a trusted certificate that is no CA": (lambda: issue(PINNED_NON_CA), None),
 }
-"""Each certificate, and the names that a handler sees; None if the client is rejected."""
+"""Each certificate, and the names that a handler of the nghttp2 engine sees; None if the client is rejected."""
 
 GRPCIO_DIFFERS = {
     "renewed root": None,  # it tries only the first of two CAs with one name
     "zero byte in a name": "a app",
     "issuer is a trusted certificate that is no CA": "app",
-    **dict.fromkeys(("critical OCSP extension", "repeated policy", "wildcard over an excluded name")),
+    "Latin-1 alternative name": "büro app",
+    "UTF-8 alternative name": "bÃ¼ro app",
+    **dict.fromkeys(("SHA-1", "SHA-1 intermediate", "required policy"), "app"),
+    **dict.fromkeys(("P-521", "Ed25519", "SHA-3", "PSS with a long salt", "Ed448 issuer", "Brainpool issuer")),
+    **dict.fromkeys(("key only agrees", "critical OCSP extension", "wildcard over an excluded name")),
 }
-"""The differences that process/security/client_certificates.py lists."""
+"""Where BoringSSL decides differently than OpenSSL."""
 
 
 class NameEcho(grpc.GenericRpcHandler):
@@ -269,7 +260,9 @@ async def test_the_verdict_on_each_certificate(engine, port, tmp_path, version):
         issued = create()
         found[case] = await read_own_names(port, issued and issued.save(tmp_path / "client.crt"), version)
     expected = {case: seen for case, (_, seen) in CERTIFICATES.items()} | (GRPCIO_DIFFERS if engine == "grpcio" else {})
-    assert found == expected | ({"P-521": "app"} if version is ssl.TLSVersion.TLSv1_2 else {})
+    if engine == "grpcio" and version is ssl.TLSVersion.TLSv1_2:
+        expected["P-521"] = "app"
+    assert found == expected
 
 
 @pytest.mark.parametrize(("protocols", "expected"), [((), None), (("http/1.1",), None), (("grpc-exp", "h2"), "app")])
@@ -299,12 +292,12 @@ async def test_below_tls_1_3_a_client_needs_version_1_2_with_ecdhe_and_an_aead_c
 
 @pytest.mark.parametrize("engine", ["nghttp2"], indirect=True)
 @pytest.mark.parametrize(
-    ("digest", "days_later", "expected"),
-    [(hashes.SHA256, 0, [True, True]), (hashes.SHA256, 2, [True, False]), (hashes.MD5, 0, [False, False])],
+    ("name", "days_later", "expected"),
+    [("CN=An App", 0, [True, True]), ("CN=An App", 2, [True, False]), ("CN=admin", 0, [False, False])],
     ids=["valid", "expired since", "rejected before"],
 )
-async def test_a_resumed_session_needs_a_valid_chain(port, tmp_path, monkeypatch, digest, days_later, expected):
-    issued = issue(intermediate(IS_CA, issuer=RSA_ROOT, digest=digest, days=(-1, 1)))
+async def test_a_resumed_session_needs_a_valid_chain(port, tmp_path, monkeypatch, name, days_later, expected):
+    issued = issue(intermediate(IS_CA, CONSTRAINT, days=(-1, 1)), name=name)
     context = create_context(issued.save(tmp_path / "client.crt"), ssl.TLSVersion.TLSv1_2)
     monkeypatch.setattr(tls_sessions, "datetime", Mock(now=lambda zone: datetime.now(zone) + timedelta(days_later)))
 
