@@ -99,7 +99,6 @@ ELSEWHERE = {
     "cli/template_output.py": "what it has written itself",
     "client/streaming/mirror_cache.py": "the cache file that it has written itself",
     "client/transport/pipeline.py": "streams",
-    "process/runtime/srv_lookup.py": "/etc/resolv.conf",
     "process/security/sources.py": "hashes the bytes of a file, to notice that it was replaced",
     "node/embedding/worker_slots.py": "a lock file",
     "process/runtime/directories.py": "what its workers have written",

@@ -7,12 +7,13 @@ import contextlib
 import socket
 import time
 
-from dnslib import RCODE
+import dns.rcode
 
 from gossip_grpc.common.platforms.sockets import Datagram, receive_datagram, send_reply, wait_for_datagram
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import NotNowError
-from gossip_grpc.node.discovery.dns_zone import DnsZone, empty_response
+from gossip_grpc.node.discovery.dns_messages import empty_response
+from gossip_grpc.node.discovery.dns_zone import DnsZone
 from gossip_grpc.node.peers.routes import external_addresses, look_up_or_empty
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.runtime.sockets import listening_socket
@@ -134,7 +135,7 @@ class DnsPort:
             return self._zone.answer_query(query, tcp=tcp)
         except Exception as error:  # noqa: BLE001 - a bug must fail only this query
             self._background.report_failure("answering DNS", error)
-            return empty_response(query, RCODE.SERVFAIL)
+            return empty_response(query, dns.rcode.SERVFAIL)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
         task = asyncio.current_task()

@@ -28,12 +28,17 @@ from __future__ import annotations
 import random
 import time
 from collections.abc import Callable, Iterable, Iterator
-from functools import partial
+from functools import lru_cache, partial
 from ipaddress import ip_address
 from itertools import chain, islice
-from typing import Any
 
-from dnslib import AAAA, CLASS, EDNS0, OPCODE, QTYPE, RCODE, RR, SOA, SRV, A, DNSError, DNSHeader, DNSRecord
+from dns import opcode, rcode, rdata, rdataclass, rdataset, rdatatype
+from dns.message import Message
+from dns.name import Name, from_text
+from dns.rdataset import Rdataset
+from dns.rdtypes.IN.A import A
+from dns.rdtypes.IN.AAAA import AAAA
+from dns.rdtypes.IN.SRV import SRV
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
@@ -42,15 +47,8 @@ from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.completeness import is_awaiting_instances
+from gossip_grpc.node.discovery.dns_messages import Reply, decode_query, empty_response, encode_response
 from gossip_grpc.process.config import addresses
-
-DEFAULT_UDP_BYTES = 512
-"""The UDP response size for a query without EDNS."""
-
-MAX_EDNS_BYTES = 1232
-"""The largest UDP response, chosen to avoid IP fragmentation."""
-
-MAX_TCP_BYTES = 65_535
 
 MAX_UDP_RECORDS, MAX_TCP_RECORDS = 80, 500
 """Records per response, nearest first. The UDP limit already overflows a datagram; more over TCP would stall the node.
@@ -65,17 +63,11 @@ CACHE_MIN_INSTANCES, CACHE_TTL = 100, 0.25
 ADDRESS_TTL = 86_400
 """The TTL in seconds of names that encode an address, which never change."""
 
-_BAD_VERSION = 1
-"""BADVERS (16), without its lower four bits."""
+MAX_CACHED_RECORDS = 2_048
+"""Records of each kind that are kept, because building one takes longer than sending it. Each takes about 1 kB."""
 
-_DNSSEC_OK_FLAG = 1 << 15
-"""The DO flag, with which a resolver accepts DNSSEC records. Responses echo it (RFC 3225)."""
-
-_OPT = b"\0" + QTYPE.OPT.to_bytes(2)
-"""The start of an EDNS OPT record (RFC 6891): the root name and the type."""
-
-LazyRecord = tuple[int, int, Callable[[], Any]]
-"""A record's type, its TTL in seconds, and a function that builds its data, because most records are never sent."""
+LazyRecord = tuple[int, Callable[[], Rdataset]]
+"""A record's type, and a function that builds it, because most records are never sent."""
 
 
 class NoSuchNameError(Exception):
@@ -100,6 +92,9 @@ class DnsZone:
         self.hosts: dict[str, list[str]] = {}
         self._engine = engine
         self._domain = domain.removesuffix(".")
+        start = f"ns.{self._domain}. hostmaster.{self._domain}. 1 3600 600 86400 0"
+        encoded = rdata.from_text("IN", "SOA", start).to_generic()  # once, because every negative response has it
+        self._start = from_text(self._domain), rdataset.from_rdata(0, encoded)
         self._cache: dict[str, tuple[float, dict[str, list[discovery_pb2.Instance]]]] = {}
         """For each large service: the expiry time, and its instances by zone."""
         self._subdomains: dict[str, Callable[[list[str]], Iterable[LazyRecord]]] = {
@@ -111,65 +106,45 @@ class DnsZone:
 
     def answer_query(self, question: bytes, *, tcp: bool = False) -> bytes | None:
         """Return the response to a message, or None if it must not be answered."""
-        try:
-            query = DNSRecord.parse(question)
-        except (DNSError, ValueError, IndexError):
-            return empty_response(question, RCODE.FORMERR)
-        extensions = [record for record in query.ar if record.rtype == QTYPE.OPT]
-        if query.header.qr or len(extensions) > 1:
-            return empty_response(question, RCODE.FORMERR)
-        max_bytes = MAX_TCP_BYTES if tcp else DEFAULT_UDP_BYTES
-        reply = DNSRecord(DNSHeader(id=query.header.id, bitmap=0, qr=1, rd=query.header.rd, opcode=query.header.opcode))
-        reply.add_question(*query.questions[:1])
-        for extension in extensions:
-            version = extension.ttl >> 16 & 0xFF
-            if not tcp:
-                max_bytes = min(max(extension.rclass, DEFAULT_UDP_BYTES), MAX_EDNS_BYTES)
-            flags = "do" if extension.ttl & _DNSSEC_OK_FLAG else ""
-            reply.add_ar(EDNS0(flags=flags, udp_len=MAX_EDNS_BYTES, ext_rcode=_BAD_VERSION if version else 0))
-            if version:
-                return bytes(reply.pack())
-        if query.header.opcode != OPCODE.QUERY:
-            reply.header.rcode = RCODE.NOTIMP
-        elif len(query.questions) != 1:
-            reply.header.rcode = RCODE.FORMERR
-        elif not self._engine.ready:  # the node is starting or stopping, so its data is incomplete
-            reply.header.rcode = RCODE.SERVFAIL
-        else:
-            self._fill_reply(reply, query.q, MAX_TCP_RECORDS if tcp else MAX_UDP_RECORDS)
-        return _pack_reply(reply, max_bytes)
+        if (query := decode_query(question)) is None:
+            return empty_response(question, rcode.FORMERR)
+        return encode_response(query, self._reply_to(query, MAX_TCP_RECORDS if tcp else MAX_UDP_RECORDS), tcp=tcp)
 
-    def _fill_reply(self, reply: Any, question: Any, most: int) -> None:
-        """Add up to `most` records for the question, or a negative response."""
-        labels = [label.decode("ascii", errors="replace").lower() for label in question.qname.label]
-        top = self._domain.split(".")
-        labels, end = labels[: -len(top)], labels[-len(top) :]
-        if end != top or question.qclass != CLASS.IN:
-            reply.header.rcode = RCODE.REFUSED
-            return
-        reply.header.aa = 1
-        start = SOA(f"ns.{self._domain}", f"hostmaster.{self._domain}", (1, 3600, 600, 86_400, 0))
-        if not labels and question.qtype in (QTYPE.SOA, QTYPE.ANY):
-            reply.add_answer(RR(question.qname, QTYPE.SOA, rdata=start, ttl=0))
-            return
+    def _reply_to(self, query: Message, most: int) -> Reply:
+        if query.edns > 0:
+            return Reply(rcode.BADVERS)
+        if query.opcode() != opcode.QUERY:
+            return Reply(rcode.NOTIMP)
+        if len(query.question) != 1:
+            return Reply(rcode.FORMERR)
+        if not self._engine.ready:  # the node is starting or stopping, so its data is incomplete
+            return Reply(rcode.SERVFAIL)
+        [question], top = query.question, self._domain.split(".")
+        labels = [label.decode("ascii", errors="replace").lower() for label in question.name.labels[:-1]]
+        if labels[-len(top) :] != top or question.rdclass != rdataclass.IN:
+            return Reply(rcode.REFUSED)
+        return self._look_up(labels[: -len(top)], question.rdtype, most)
+
+    def _look_up(self, labels: list[str], kind: int, most: int) -> Reply:
+        """Return up to `most` records of a name under the domain, or a negative response."""
+        if not labels and kind in (rdatatype.SOA, rdatatype.ANY):
+            return Reply(rcode.NOERROR, is_authoritative=True, answers=[self._start[1]])
         try:
             found = self._find_records(labels)
         except NoSuchNameError:
-            reply.header.rcode = RCODE.NXDOMAIN
-            found = ()
+            return Reply(rcode.NXDOMAIN, is_authoritative=True, authority=[self._start])
         except NotSyncedError:
-            reply.header.aa, reply.header.rcode = 0, RCODE.SERVFAIL
-            return
-        wanted = {question.qtype} if question.qtype != QTYPE.ANY else {QTYPE.A, QTYPE.AAAA}
-        chosen = list(islice((record for record in found if record[0] in wanted), most))
-        for kind, ttl, make in chosen:
-            data = make()
-            reply.add_answer(RR(question.qname, kind, rdata=data, ttl=ttl))
-            if kind == QTYPE.SRV and len(chosen) <= MAX_ADDITIONAL_RECORDS:
-                address = _address_of(str(data.target).split(".")[0])
-                reply.add_ar(RR(str(data.target), _record_type(address), rdata=_address_data(address), ttl=ADDRESS_TTL))
-        if not reply.rr:
-            reply.add_auth(RR(self._domain, QTYPE.SOA, rdata=start, ttl=0))
+            return Reply(rcode.SERVFAIL)
+        wanted = {kind} if kind != rdatatype.ANY else {rdatatype.A, rdatatype.AAAA}
+        answers = list(islice((make() for found_kind, make in found if found_kind in wanted), most))
+        has_targets = kind == rdatatype.SRV and len(answers) <= MAX_ADDITIONAL_RECORDS
+        return Reply(
+            rcode.NOERROR,
+            is_authoritative=True,
+            answers=answers,
+            authority=[] if answers else [self._start],
+            additional=[_resolve_target(record[0].target) for record in answers] if has_targets else [],
+        )
 
     def _find_records(self, labels: list[str]) -> Iterable[LazyRecord]:
         """Return the records of a name under the domain.
@@ -246,13 +221,10 @@ class DnsZone:
 
     def _instance_records(self, found: list[discovery_pb2.Instance], zone: str) -> Iterator[LazyRecord]:
         for address in dict.fromkeys(instance.address for instance in found):
-            yield _record_type(address), 0, partial(_address_data, address)
+            yield _record_type(address), partial(_address_record, address, 0)
         for instance in found:
-            yield QTYPE.SRV, 0, partial(self._srv_data, instance, zone)
-
-    def _srv_data(self, instance: discovery_pb2.Instance, zone: str) -> Any:
-        label = ip_address(instance.address).packed.hex()
-        return SRV(int(instance.zone.lower() != zone), 1, instance.port, f"{label}.addr.{self._domain}")
+            priority = int(instance.zone.lower() != zone)
+            yield rdatatype.SRV, partial(_srv_record, priority, instance.address, instance.port, self._domain)
 
     def _live_members(self) -> Iterator[tuple[str, str]]:
         """Yield the lower-case name and the host of each member that is neither dead nor left."""
@@ -278,38 +250,12 @@ class DnsZone:
         ]
         found = [address for address in known if "%" not in address]  # scoped addresses work only on their own link
         random.shuffle(found)
-        return [(_record_type(address), 0, partial(_address_data, address)) for address in dict.fromkeys(found)]
+        return [(_record_type(address), partial(_address_record, address, 0)) for address in dict.fromkeys(found)]
 
 
 def _rotate_randomly(found: list[discovery_pb2.Instance]) -> list[discovery_pb2.Instance]:
     first = random.randrange(len(found)) if found else 0  # noqa: S311 - not security-sensitive
     return found[first:] + found[:first]
-
-
-def empty_response(question: bytes, code: int = RCODE.NOERROR, *, truncated: bool = False) -> bytes | None:
-    """Build a response without records. It is very cheap, and never larger than the query.
-
-    Args:
-        truncated: whether to tell the resolver to retry over TCP.
-
-    Returns:
-        None if the message is too short or is itself a response, because two servers could otherwise loop forever.
-    """
-    if len(question) < 12 or question[2] & 0x80:
-        return None
-    end = 12
-    while end < len(question) and question[end]:
-        end += question[end] + 1
-    end += 5
-    asked = question[12:end] if question[4:6] == b"\0\1" and end <= len(question) else b""
-    extension = question[end : end + 11] if asked else b""
-    if len(extension) == 11 and extension.startswith(_OPT):
-        extension = _OPT + MAX_EDNS_BYTES.to_bytes(2) + bytes((0, 0, extension[7] & 0x80, 0, 0, 0))
-    else:
-        extension = b""
-    flags = bytes((0x80 | question[2] & 0x79 | truncated << 1, code))  # echoes the opcode and RD
-    counts = bytes((0, bool(asked), 0, 0, 0, 0, 0, bool(extension)))
-    return question[:2] + flags + counts + asked + extension
 
 
 def _address_records(labels: list[str]) -> Iterable[LazyRecord]:
@@ -318,7 +264,7 @@ def _address_records(labels: list[str]) -> Iterable[LazyRecord]:
     if len(labels) > 1:
         raise NoSuchNameError
     address = _address_of(labels[0])
-    return [(_record_type(address), ADDRESS_TTL, partial(_address_data, address))]
+    return [(_record_type(address), partial(_address_record, address, ADDRESS_TTL))]
 
 
 def _address_of(label: str) -> str:
@@ -336,28 +282,20 @@ def _address_of(label: str) -> str:
     raise NoSuchNameError
 
 
-def _record_type(address: str) -> int:
-    kind: int = QTYPE.AAAA if ":" in address else QTYPE.A
-    return kind
+def _record_type(address: str) -> rdatatype.RdataType:
+    return rdatatype.AAAA if ":" in address else rdatatype.A
 
 
-def _address_data(address: str) -> Any:
-    return (AAAA if ":" in address else A)(address)
+@lru_cache(MAX_CACHED_RECORDS)
+def _address_record(address: str, ttl: int) -> Rdataset:
+    return rdataset.from_rdata(ttl, (AAAA if ":" in address else A)(rdataclass.IN, _record_type(address), address))
 
 
-def _pack_reply(reply: Any, most: int) -> bytes:
-    """Serialize a reply within `most` bytes. Additional records are dropped first, because resolvers can query them."""
-    raw = bytes(reply.pack())
-    if len(raw) <= most:
-        return raw
-    reply.ar = [record for record in reply.ar if record.rtype == QTYPE.OPT]
-    reply.set_header_qa()
-    raw = bytes(reply.pack())
-    if len(raw) <= most:
-        return raw
-    reply.header.tc = 1
-    while len(raw) > most:
-        reply.rr = reply.rr[: min(len(reply.rr) * most // len(raw), len(reply.rr) - 1)]
-        reply.set_header_qa()
-        raw = bytes(reply.pack())
-    return raw
+@lru_cache(MAX_CACHED_RECORDS)
+def _srv_record(priority: int, address: str, port: int, domain: str) -> Rdataset:
+    target = Name([ip_address(address).packed.hex(), "addr", *domain.split("."), ""])
+    return rdataset.from_rdata(0, SRV(rdataclass.IN, rdatatype.SRV, priority, 1, port, target))
+
+
+def _resolve_target(target: Name) -> tuple[Name, Rdataset]:
+    return target, _address_record(_address_of(target.labels[0].decode()), ADDRESS_TTL)

@@ -20,7 +20,8 @@ from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.model.records import Member
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import dns_port, dns_zone, instances
-from gossip_grpc.node.discovery.dns_zone import DEFAULT_UDP_BYTES, MAX_EDNS_BYTES, DnsZone, empty_response
+from gossip_grpc.node.discovery.dns_messages import DEFAULT_UDP_BYTES, MAX_EDNS_BYTES, empty_response
+from gossip_grpc.node.discovery.dns_zone import DnsZone
 from tests.support import nodes
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
@@ -157,7 +158,7 @@ async def test_other_domains_and_other_questions_are_rejected(node: Node) -> Non
     asked = query("web.service.gossip")
     asked.q.qclass = 3
     assert (await ask(node, asked)).header.rcode == RCODE.REFUSED
-    asked = query("web.service.gossip")
+    asked = query("gossip", "SOA")  # an update names its zone
     asked.header.opcode = OPCODE.UPDATE
     assert (await ask(node, asked)).header.rcode == RCODE.NOTIMP
     asked = query("web.service.gossip")
@@ -186,7 +187,7 @@ async def test_edns_follows_rfc_6891(node: Node, monkeypatch: pytest.MonkeyPatch
         answer = await ask(node, asked)
         assert (answer.header.tc, extensions(answer)) == (1, one)
     with monkeypatch.context() as broken:
-        broken.setattr(DnsZone, "_fill_reply", fail)
+        broken.setattr(DnsZone, "_reply_to", fail)
         answer = await ask(node, asked)
         assert (answer.header.rcode, extensions(answer)) == (RCODE.SERVFAIL, one)
     asked.add_ar(EDNS0(udp_len=4096))
@@ -240,6 +241,28 @@ def test_no_message_crashes_the_zone() -> None:
                 assert answer[2] >= 128
 
 
+HEADER = bytes.fromhex("1234 0100 0001 0000 0000 0000")
+WEB = b"\3web\7service\6gossip\0\0\1\0\1"
+MALFORMED = {
+    "no question": HEADER,
+    "cut off": HEADER + WEB[:-3],
+    "pointer loop": HEADER + b"\xc0\x0c\0\1\0\1",
+    "label type": HEADER + b"\x40" + b"x" * 64 + WEB,
+    "long name": HEADER + (b"\x3f" + b"x" * 63) * 4 + WEB,
+    "missing record": HEADER[:-1] + b"\1" + WEB,
+    "short address": HEADER[:-1] + b"\1" + WEB + bytes.fromhex("00 0001 0001 00000000 0001 7f"),
+    "many records": HEADER[:-1] + b"\x50" + WEB + bytes.fromhex("c00c 0002 0001 00000000 0002 c00c") * 0x50,
+    "huge record": HEADER[:-1] + b"\1" + WEB + bytes.fromhex("00 000a 0001 00000000 0800") + bytes(0x800),
+    "short option": HEADER[:-1] + b"\1" + WEB + bytes.fromhex("00 0029 04d0 00000000 0005 000a 0008 00"),
+}
+
+
+@pytest.mark.parametrize("raw", MALFORMED.values(), ids=MALFORMED)
+async def test_a_malformed_query_gets_formerr(node: Node, raw: bytes) -> None:
+    answer = await asyncio.to_thread(exchange, node.dns_address, raw, tcp=False)
+    assert (answer[:4], len(answer) <= len(raw)) == (bytes.fromhex("1234 8101"), True)
+
+
 LABELS = ["web", "WEB", "v2", "_web", "_tcp", "service", "node", "addr", "a", "0a000007", "x" * 63, "\u00e4", "a.b"]
 
 
@@ -256,7 +279,7 @@ def test_every_response_matches_its_query(labels: list[str], top: str, kind: int
     asked = DNSRecord(q=DNSQuestion(DNSLabel([label.encode() for label in (*labels, top) if label]), kind))
     assume(len(asked.q.qname) <= 253)  # DNS names cannot be longer
     asked.add_ar(EDNS0(udp_len=size))
-    raw = DnsZone(engine, "", "gossip").answer_query(asked.pack(), tcp=tcp)
+    raw = DnsZone(engine, "", "gossip").answer_query(bytes(asked.pack()), tcp=tcp)
     assert raw is not None
     assert tcp or len(raw) <= min(max(size, 512), 1_232)
     answer = DNSRecord.parse(raw)
@@ -296,7 +319,7 @@ async def test_the_cache_forgets_services_that_are_no_longer_queried(
     monkeypatch.setattr(dns_zone, "CACHE_TTL", 0)
     zone = DnsZone(node.engine, "", "gossip")
     for name in "old", "web":
-        zone.answer_query(DNSRecord.question(f"{name}.service.gossip").pack())
+        zone.answer_query(bytes(DNSRecord.question(f"{name}.service.gossip").pack()))
     assert list(zone._cache) == ["web"]  # noqa: SLF001  no response shows it
 
 
@@ -307,7 +330,7 @@ async def test_a_joining_node_responds_with_servfail() -> None:
 
 async def test_responses_get_no_response() -> None:
     zone = DnsZone(None, "", "gossip")  # type: ignore[arg-type]  # as above
-    assert zone.answer_query(DNSRecord(DNSHeader(qr=1)).pack()) is None
+    assert zone.answer_query(bytes(DNSRecord(DNSHeader(qr=1)).pack())) is None
     assert zone.answer_query(b"short") is None
 
 

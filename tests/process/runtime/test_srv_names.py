@@ -10,12 +10,12 @@ from contextlib import ExitStack
 from itertools import pairwise
 
 import pytest
+from dns.resolver import Resolver
 
 from gossip_grpc import AsyncClient, Client, Node
 from gossip_grpc.client.transport import srv_targets
 from gossip_grpc.errors import ConfigError, InvalidArgumentError, UnavailableError
 from gossip_grpc.node.peers import seeds
-from gossip_grpc.process.runtime import srv_lookup
 from gossip_grpc.process.runtime.srv_lookup import look_up_srv
 from tests.conftest import skip_or_fail
 from tests.support.nodes import blocking_cluster, config, until, wait_until
@@ -83,10 +83,16 @@ def test_a_response_that_is_too_large_for_udp_is_read_over_tcp_and_limited(dns):
 @pytest.mark.real
 def test_a_lookup_uses_the_servers_and_search_domains_of_the_system(dns, monkeypatch, tmp_path):
     (path := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.2\nnameserver 127.0.0.1\nsearch example.test\n")
-    monkeypatch.setattr(srv_lookup, "RESOLV_CONF", path)
-    monkeypatch.setattr(srv_lookup, "DNS_PORT", dns.port)
-    dns.publish("127.0.0.1:1")
-    assert look_up_srv("srv:_gossip._tcp") == {"127.0.0.1:1": 0}
+
+    def create_resolver(configure):
+        resolver = Resolver(str(path), configure)
+        resolver.port = dns.port
+        return resolver
+
+    monkeypatch.setattr("dns.resolver.Resolver", create_resolver)
+    # Each target takes two queries, so the lookup would time out if each waited for the dead server.
+    dns.serve("--address=/separate.test/::1", *(f"--srv-host={NAME},{port}.separate.test,{port}" for port in (1, 2, 3)))
+    assert look_up_srv("srv:_gossip._tcp") == {"[::1]:1": 0, "[::1]:2": 0, "[::1]:3": 0}
 
 
 @pytest.mark.real
