@@ -1,36 +1,22 @@
 """The package can be imported with any protobuf that pip may install beside it."""
 
-import re
 import subprocess
 import sys
-from pathlib import Path
+import tomllib
 
 import pytest
+from packaging.requirements import Requirement
 
-import gossip_grpc
 from tests.support.processes import DEADLINE
-
-WITH_OLDEST_RUNTIME = """
-import os
-import google.rpc.error_details_pb2, google.rpc.status_pb2, google.protobuf.descriptor_pb2
-from google.protobuf import runtime_version
-runtime_version.MAJOR, runtime_version.MINOR, runtime_version.PATCH = 5, 27, 2
-before = dict(os.environ)
-import gossip_grpc.process.runtime.standard_services
-gossip_grpc.process.runtime.standard_services.import_reflection()
-assert not [name for name in os.environ.keys() - before if "PROTOBUF" in name]
-"""
+from tests.support.releases import ROOT
 
 
-@pytest.mark.real
-def test_the_standard_services_load_with_an_older_runtime_than_they_demand():
-    subprocess.run([sys.executable, "-c", WITH_OLDEST_RUNTIME], check=True, timeout=DEADLINE)
-
-
-def test_no_other_module_imports_them_directly():
-    sources = Path(gossip_grpc.__file__).parent.rglob("*.py")
-    direct = [path.name for path in sources if re.search(r"(from|import) grpc_(health|reflection)", path.read_text())]
-    assert direct == ["standard_services.py"]
+@pytest.mark.parametrize("version", ["5.27.2", "5.28.3", "6.30.0", "6.30.2"])
+def test_the_bounds_exclude_a_protobuf_that_the_health_package_admits_but_cannot_load(version):
+    """The code of grpcio-health-checking 1.71 needs protobuf 5.29, and that of 1.73 needs 6.31."""
+    required = tomllib.loads((ROOT / "pyproject.toml").read_text("utf-8"))["project"]["dependencies"]
+    [bounds] = [each.specifier for each in map(Requirement, required) if each.name == "protobuf"]
+    assert version not in bounds
 
 
 @pytest.mark.real

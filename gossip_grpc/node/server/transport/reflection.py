@@ -9,9 +9,8 @@ from typing import Any
 from google.protobuf import descriptor_pool
 from google.protobuf.descriptor_pb2 import FileDescriptorProto
 
-from gossip_grpc.process.runtime.standard_services import import_reflection
-
-reflection, reflection_pb2 = import_reflection()
+# A client must not import these: grpclib has its own copy of their schema, and protobuf rejects a second one.
+from grpc_reflection.v1alpha import reflection
 
 
 class ReflectionServicer:
