@@ -38,7 +38,7 @@ class EntryFile(ABC):
     def __init__(self, file: IO[bytes]) -> None:
         self.unit, self.position, self.bytes_read = "line", 0, 0
         # Invalid bytes are escaped, so that the error can name their line.
-        self._text = io.TextIOWrapper(file, "utf-8-sig", "surrogateescape", newline="")
+        self._text = io.TextIOWrapper(file, encoding="utf-8-sig", errors="surrogateescape", newline="")
         self._warned: set[str] = set()
 
     @abstractmethod
