@@ -58,7 +58,10 @@ def sign(builder, key, digest, salt):
 
 
 def issue(issuer, *extensions, name="CN=app", key=None, days=(-1, 30), digest=hashes.SHA256, salt=None):
-    key, subject = key or ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string(name)
+    key, subject = (
+        key or ec.generate_private_key(ec.SECP256R1()),
+        x509.Name.from_rfc4514_string(name) if name else x509.Name([]),
+    )
     validity = [datetime.now(UTC) + timedelta(days=each) for each in days]
     signer = issuer.certificate.subject if issuer else subject
     builder = x509.CertificateBuilder(signer, subject, key.public_key(), x509.random_serial_number(), *validity)
