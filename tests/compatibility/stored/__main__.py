@@ -1,4 +1,4 @@
-"""Records the data directories of this checkout, once per disk format: `python -m tests.compatibility.stored`.
+"""Records the data directories of this checkout, for each release: `python -m tests.compatibility.stored`.
 
 Two nodes write every kind of data. Node `a`'s directory is recorded after a graceful stop, and again after further
 writes and a kill.
