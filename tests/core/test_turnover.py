@@ -66,7 +66,8 @@ def test_a_recovered_cluster_still_reports_a_partition_after_reaping():
 
 @pytest.mark.parametrize("stop", ["", "at 10.005s crash n4"])
 def test_an_old_disk_never_takes_the_majority(stop):
-    cluster = Cluster(*OLD_DISK, "at 10s restart n4 via n7", stop)
+    """The new cluster refuses the disk's calls, so the two meet only because the disk's node is one of its seeds."""
+    cluster = Cluster(*OLD_DISK, "at 10s restart n4 via n7", "at 10s resolve n7 n4", stop)
     for tenth in range(100, 300):
         assert {"n7", "n8", "n9"} <= set(list_majority(cluster, tenth / 10))
     assert list_majority(cluster, 30) == [host.name for host in cluster.live_hosts()]
@@ -152,7 +153,7 @@ def test_a_voter_that_restarts_as_a_non_voter_loses_its_vote():
 @pytest.mark.parametrize(
     ("lines", "fault"),
     [
-        ((*OLD_DISK, "at 80s restart n4 via n7"), (VoterGuard, "_is_harmless")),
+        ((*OLD_DISK, "at 80s restart n4 via n7", "at 80s resolve n7 n4"), (VoterGuard, "_is_harmless")),
         (("cluster 3 reap=6s", *SPOT_LOSS, "at 80s crash n1"), (ClusterSize, "_move_baseline")),
     ],
     ids=["majority", "sync status"],

@@ -12,7 +12,7 @@ from gossip_grpc.core.liveness.failure_detection import FailureDetection
 from gossip_grpc.core.liveness.quorum import Quorum
 from gossip_grpc.core.liveness.reconfiguration import Reconfiguration
 from gossip_grpc.core.liveness.sync_state import SyncTracker
-from gossip_grpc.core.members.membership import Membership, Peer
+from gossip_grpc.core.members.membership import Membership, MemberState, Peer
 from gossip_grpc.core.messages import (
     Call,
     Outbox,
@@ -135,12 +135,13 @@ class CallHandler:
 
     def on_failure(self, call: Call, error: str, now: float, *, answered: bool, silence: UnreachableReason) -> None:
         """Handle a failed pull or push; see `Engine.on_failure`."""
-        if not answered:
+        is_silent = not answered and not self._has_left(call.peer.node_id or "")
+        if is_silent:
             self.record_silence(call.peer, error, silence, now)
         self.inbound.abort_fetch(call)
         self.departure.on_call_failed(call)
         self.conditions.on_vote(call, None, None, now)
-        if not answered:
+        if is_silent:
             self.membership.directory.record_failure(call.peer)
             self.contacts.probe_if_failing(call.peer, now)
         if call.round is not None:  # otherwise it is a leave push, and `leave` selects the next peers
@@ -158,6 +159,10 @@ class CallHandler:
         # A seed that is merely paused still has the data.
         if not self.lifecycle.stage.ready and silence is not UnreachableReason.NO_ANSWER:
             self.lifecycle.joining.record_attempt(peer.address, answered=False)
+
+    def _has_left(self, name: str) -> bool:
+        """Such a member is expected to be silent, and must not count as unreachable when it returns."""
+        return self.membership.status(name) is MemberState.LEFT and name not in self.membership.directory.peers()
 
     def _record_backlog(self, sender: Origin, theirs: Digest, now: float) -> None:
         if self.lifecycle.stage.ready:

@@ -3,12 +3,18 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet
 from enum import StrEnum
 
 MAX_DRAWS_PER_PICK = 4
 """Random draws for each name that `sample_peers` needs, before it falls back to scanning all names."""
+
+MAX_STOPPED_ATTEMPTS = 2
+"""The calls that a whole site makes in each interval to members that have left."""
+
+TYPICAL_RESTART = 60.0
+"""Seconds. A member that has left this long ago is called half as often as one that has just left."""
 
 
 class SelectorKind(StrEnum):
@@ -53,6 +59,16 @@ def select_unreachable_peer(unreachable: Sequence[str], reachable: int, rng: ran
     """
     if unreachable and rng.random() < len(unreachable) / (reachable + 1):
         return rng.choice(unreachable)
+    return None
+
+
+def select_stopped_peer(absences: Mapping[str, float], reachable: int, rng: random.Random) -> str | None:
+    """Select a member that has left this many seconds ago for an extra round, or else None.
+
+    Most of them never return, so they share `MAX_STOPPED_ATTEMPTS`, of which the most recent ones get the most.
+    """
+    if absences and rng.random() < min(len(absences), MAX_STOPPED_ATTEMPTS) / (reachable + 1):
+        return rng.choices(list(absences), [1 / (TYPICAL_RESTART + seconds) for seconds in absences.values()])[0]
     return None
 
 

@@ -40,12 +40,18 @@ from __future__ import annotations
 import random
 from collections.abc import Callable
 from functools import partial
+from itertools import filterfalse
 from typing import cast
 
-from gossip_grpc.core.liveness.failure_detection import FailureDetection
+from gossip_grpc.core.liveness.failure_detection import GONE_STATES, FailureDetection
 from gossip_grpc.core.liveness.local_health import TIMEOUT_MULTIPLIER
 from gossip_grpc.core.members.membership import Membership, Peer
-from gossip_grpc.core.members.peer_selection import RoundRobin, SelectorKind, select_unreachable_peer
+from gossip_grpc.core.members.peer_selection import (
+    RoundRobin,
+    SelectorKind,
+    select_stopped_peer,
+    select_unreachable_peer,
+)
 from gossip_grpc.core.messages import (
     Call,
     GossipStats,
@@ -208,6 +214,7 @@ class Scheduler:
         self._rng = rng
         self._backoff, self._retry_backoff, self._recent_backoff = (RoundBackoff(lag) for _ in range(3))
         self._seed_rotation = SeedRotation(lag)
+        self._seed_turns: set[str] = set()  # addresses whose next retry is a call to a seed
         self._rounds_started = 0
         self._quiet = QuietPeriod(store.origin.node_id)
         self._unanswered_rounds = 0  # since the last response
@@ -265,13 +272,34 @@ class Scheduler:
 
     def _retry_unreachable(self, reachable: int, now: float) -> None:
         """Try an unreachable member and a seed. This is how the two sides of a healed partition find each other."""
-        name = select_unreachable_peer(self._membership.directory.unreachable_peers(), reachable, self._rng)
-        peers = [] if name is None else [self._membership.directory.peer(name)]
+        directory = self._membership.directory
+        name = select_unreachable_peer(directory.unreachable_peers(), reachable, self._rng)
+        # A member that restarts without seeds or a disk cannot find its cluster by itself.
+        name = name or select_stopped_peer(self._membership.list_stopped_members(now), reachable, self._rng)
+        peers = [] if name is None or self._has_lost_address(name) else [self._alternate_with_seed(name)]
         if self._lifecycle.stage.ready and (seeds := self._membership.directory.unreached_seeds()):
             peers.append(Peer(self._rng.choice(seeds)))
         if peers and self._try_start(now, is_retry=True):
             for peer in peers:
                 self.start_round(peer, now)
+
+    def _has_lost_address(self, name: str) -> bool:
+        """Whether a running member of this site has the address of one that is gone, and would refuse the call."""
+        if self._membership.status(name) not in GONE_STATES:
+            return False
+        directory = self._membership.directory
+        local = filterfalse(self._membership.is_remote, directory.reachable_peers())
+        return directory.address(name) in (directory.own_address, *map(directory.address, local))
+
+    def _alternate_with_seed(self, name: str) -> Peer:
+        """Return the target of a retry. A member at a seed's address may have been replaced by another seed.
+
+        That node refuses the calls for the member, and an address has only one round at a time.
+        """
+        peer = self._membership.directory.peer(name)
+        is_seeds_turn = peer.address in self._seed_turns
+        self._seed_turns = (self._seed_turns ^ {peer.address}).intersection(self._membership.directory.seeds())
+        return Peer(peer.address) if is_seeds_turn else peer
 
     def _call_seeds(self, now: float) -> None:
         joining = self._lifecycle.joining

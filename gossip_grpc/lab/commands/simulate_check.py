@@ -53,8 +53,9 @@ class _SeedRange(click.ParamType):  # type: ignore[type-arg]  # not generic befo
 @click.option("--sites", is_flag=True, help="Generate clusters that span sites, over slow, missing and one-way paths.")
 @click.option(
     "--workload",
-    type=click.Choice(["general", "copies", "conditions", "strict-conditions", "declared-voters"]),
-    help="What the clients do. `copies` waits for copies and retires nodes, with disks that lag and fail. "
+    type=click.Choice(["general", "reuse", "copies", "conditions", "strict-conditions", "declared-voters"]),
+    help="What the schedules test. `reuse` passes addresses and disks between two clusters. "
+    "`copies` waits for copies and retires nodes, with disks that lag and fail. "
     "`conditions` makes conditional writes, `strict-conditions` does so with that setting, and `declared-voters` "
     "with initial_voters too.  "
     "[default: general, or the one that --plant needs]",

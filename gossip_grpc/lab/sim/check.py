@@ -23,6 +23,7 @@ from gossip_grpc.lab.sim.conditions.generate_strict import generate_strict_condi
 from gossip_grpc.lab.sim.copies.generate import generate_copies
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
+from gossip_grpc.lab.sim.reuse.generate import generate_reuse
 from gossip_grpc.lab.sim.schedule import Schedule, format_action, parse
 from gossip_grpc.lab.sim.sites.checks import CheckCounts
 from gossip_grpc.lab.sim.sites.generate import generate_sites
@@ -30,6 +31,7 @@ from gossip_grpc.lab.sim.sites.generate import generate_sites
 WORKLOADS: dict[str, Callable[[int], str]] = {
     "general": generate,
     "copies": generate_copies,
+    "reuse": generate_reuse,
     "conditions": generate_conditions,
     "strict-conditions": generate_strict_conditions,
     "declared-voters": generate_declared_voters,

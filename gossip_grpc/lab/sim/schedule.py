@@ -121,6 +121,8 @@ class ClusterSpec:
         name: the cluster name, which is sent with every message and is the prefix of the node names. Letters only.
         strategy: see `Config.strategy`. The following options also mirror `Config`.
         selector: how peers are selected.
+        named: whether its messages have that name. All other clusters share the default name.
+        seeds: whether its nodes have seeds. Without them, a node uses the addresses that its disk remembers.
         links: whether neighbours have links. Without them, records replicate by anti-entropy alone.
         interval: seconds between rounds.
         heartbeat: `heartbeat_interval` in seconds; an hour effectively disables heartbeats.
@@ -171,6 +173,8 @@ class ClusterSpec:
     cores: int = 0
     outage: float = _DEFAULTS.detector.acceptable_outage
     profile: Profile = Profile.LAN
+    named: bool = True
+    seeds: bool = True
     strict: bool = False
     declared: bool = False
 
@@ -280,6 +284,8 @@ _CLUSTER_OPTIONS = {
     "profile": _OptionCodec(spelling.choice_reader(Profile), str),
     "strategy": _OptionCodec(spelling.choice_reader(Strategy), str),
     "selector": _OptionCodec(spelling.choice_reader(SelectorKind), str),
+    "named": _OptionCodec(spelling.read_switch, spelling.write_switch),
+    "seeds": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "links": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "strict": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "declared": _OptionCodec(spelling.read_switch, spelling.write_switch),

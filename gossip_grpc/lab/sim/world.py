@@ -17,6 +17,7 @@ from gossip_grpc.core.members.membership import MemberChange
 from gossip_grpc.core.messages import CommitRequest, DecisionProgress, HostProbe, Notice, StepDown
 from gossip_grpc.core.model.promise import Promise
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
+from gossip_grpc.core.node.addressing import list_remembered_members
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
@@ -39,7 +40,7 @@ from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.node.peers.links import Dial, DiscardChannels, MessageRejected, WriteFrames
-from gossip_grpc.node.peers.protocol import Exchange, Output
+from gossip_grpc.node.peers.protocol import Exchange, Output, PeerProtocol
 
 if TYPE_CHECKING:
     from gossip_grpc.lab.sim.sites.links import SiteLinks
@@ -220,7 +221,7 @@ class World:
         name = f"{spec.name}{number}"
         first = [f"{spec.name}{seed}" for seed in range(1, min(spec.nodes, SEED_COUNT) + 1)]
         seeds = [self._address_of(spec, seed) for seed in (self.sites.list_seeds(name) if self.sites else first)]
-        host = SimulatedHost(name, number, spec, self._address_of(spec, name), seeds, self.seed)
+        host = SimulatedHost(name, number, spec, self._address_of(spec, name), seeds * spec.seeds, self.seed)
         if self.sites:
             site = self.sites.site_of[name]
             host.zone, host.is_voter = site.name, not site.is_branch
@@ -241,6 +242,13 @@ class World:
         self, host: SimulatedHost, store: Store | None = None, *, ready: bool = False, restored: bool = False
     ) -> None:
         host.start(self.now, store=store, ready=ready, restored=restored)
+        engine = self._engine_of(host)
+        if not host.spec.named:
+            host.protocol = PeerProtocol(engine, cluster="default", clock=host.clock)
+        if not host.spec.seeds and host.lives > 1:
+            remembered = list_remembered_members(host.store)
+            host.protocol.addressing.set_seeds(host.seeds, remembered)
+            engine.set_seeds(host.seeds, host.monotonic_time(self.now), remembered=remembered.values())
         self._on_host_start(host, "from a backup" if restored else "as from disk" if store is not None else "empty")
 
     def _on_host_start(self, host: SimulatedHost, how: str) -> None:

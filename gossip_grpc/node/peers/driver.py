@@ -130,7 +130,7 @@ class Driver:
             may_submit=self._may_submit,
             wait_submitted=self.wait_submitted,
         )
-        self.seeds = Seeds(engine, self.step, self.errors, seeds, resolved)
+        self.seeds = Seeds(self.protocol, self.step, self.errors, seeds, resolved)
         self.calls = PeerCalls(
             self.protocol,
             self.step,
@@ -342,7 +342,7 @@ class Driver:
         elif isinstance(effect, Notice):
             self._log_notice(effect)
         elif isinstance(effect, MemberChange):
-            self.seeds.drop_reaped(effect.node_id, self.now())
+            self.seeds.drop_removed(effect.node_id, self.now())
             self._on_member_change(effect)
         elif isinstance(effect, DecisionProgress):
             self.on_decision_progress(effect)

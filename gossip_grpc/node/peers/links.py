@@ -134,7 +134,7 @@ class Links:
     def __init__(
         self,
         engine: Engine,
-        encode_hello: Callable[[], bytes],
+        encode_hello: Callable[[Link], bytes],
         check_caller: Callable[[peer_pb2.Sender], tuple[Origin, str]],
         encode: Callable[[Message], list[bytes]],
     ) -> None:
@@ -184,7 +184,7 @@ class Links:
     def resend_hello(self) -> None:
         """Send a new hello on all links, because this node's generation or address has changed."""
         for link in self._open_links():
-            self._write_frame(link, self._encode_hello())
+            self._write_frame(link, self._encode_hello(link))
 
     def reconnect_all(self) -> None:
         """Close all links, including those that are still opening, so that they are dialled again."""
@@ -215,7 +215,7 @@ class Links:
         link = self._dialled[node_id] = Link(self._wanted[node_id], now, is_bridge=is_bridge)
         link.replaces = tuple(self.open.get(node_id, ()))
         self._effects.append(Dial(link))
-        self._write_frame(link, self._encode_hello())
+        self._write_frame(link, self._encode_hello(link))
         self._discard_remote_channels(node_id)
 
     def _discard_remote_channels(self, node_id: str) -> None:
@@ -226,7 +226,7 @@ class Links:
 
     def on_accept(self, link: Link) -> None:
         """Greet a peer that has opened a link to this node."""
-        self._write_frame(link, self._encode_hello())
+        self._write_frame(link, self._encode_hello(link))
 
     def on_frames(self, link: Link, frames: Iterable[wire.Frame | RemoteError], now: float) -> None:
         """Handle the frames received on a link.

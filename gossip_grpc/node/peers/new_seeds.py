@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 
-from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.members.membership import MemberState, Peer
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, peer_pb2
 from gossip_grpc.node.peers.channels import PROBE
@@ -67,7 +67,7 @@ async def _contact_seed(driver: Driver, address: str, seconds: float) -> cluster
     own = driver.engine.store.origin
     request, deadline = peer_pb2.ProbeRequest(target_node_id=own.node_id), driver.now() + seconds
     try:
-        response = await driver.members.call_address(address, PROBE, request, peer_pb2.ProbeResponse, deadline)
+        response = await driver.members.call_address(Peer(address), PROBE, request, peer_pb2.ProbeResponse, deadline)
         origin, _ = driver.step(lambda _: driver.protocol.check_sender(response.sender))
     except (MemberCallError, ProtocolError) as failure:
         is_foreign = isinstance(failure, RejectedError) and failure.rejection.reason is Reason.FOREIGN_CLUSTER
@@ -76,7 +76,7 @@ async def _contact_seed(driver: Driver, address: str, seconds: float) -> cluster
             error = f"it is not a peer port of this cluster ({error})"
         return cluster_pb2.SeedContact(address=address, error=tls.explain_tls_failure(error) or error)
     if origin.node_id != own.node_id:
-        driver.seeds.add(origin.node_id, address)
+        driver.seeds.add(origin, address)
     elif origin != own:
         return cluster_pb2.SeedContact(address=address, error=f"it is also named {own.node_id}; change one node_id")
     return cluster_pb2.SeedContact(address=address, node_id=origin.node_id)

@@ -47,12 +47,13 @@ from gossip_grpc.core.messages import (
 )
 from gossip_grpc.core.model.limits import FairQuota, is_name
 from gossip_grpc.core.model.records import Origin, Record, UnreachableReason
+from gossip_grpc.core.node.addressing import Addressing, Recipient, check_node_id
 from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.sync.responder import MAX_SITE_MEMBERS
 from gossip_grpc.errors import LimitError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.node.peers.failures import classify_connection_error
-from gossip_grpc.node.peers.links import LinkEffect, Links
+from gossip_grpc.node.peers.links import Link, LinkEffect, Links
 from gossip_grpc.node.wire import common, digests
 from gossip_grpc.node.wire import links as wire
 from gossip_grpc.node.wire.chunk_sizes import MIN_CHUNK_BYTES, STREAM_WINDOW_BYTES, encode_transfer
@@ -94,13 +95,14 @@ class Exchange:
         self.call = call
         self.done = False
         self._protocol = protocol
+        self._recipient = protocol.addressing.find_recipient(call.peer)
         self._bodies = iter(bodies)
         self._raw: bytes | None = None
 
     def next_request(self) -> bytes | None:
         """Return the next request, or None if there are no more. Send it after the previous one was answered."""
         body = next(self._bodies, None)
-        return None if body is None else self._protocol.sender_prefix + body
+        return None if body is None else self._protocol.encode_prefix(self._recipient) + body
 
     def timeout_of(self, request: bytes) -> float:
         """Seconds that the peer may take to respond to a request, or to send the next message of its response."""
@@ -118,6 +120,11 @@ class Exchange:
     def finish(self, now: float) -> None:
         """Report the outcome to the engine, after the peer has sent all its messages."""
         raise NotImplementedError
+
+    def _check_responder(self, sender: peer_pb2.Sender) -> tuple[Origin, str]:
+        origin, address = self._protocol.check_sender(sender)
+        check_node_id(self._recipient, origin.node_id)  # the previous release responds to a call for any node
+        return origin, address
 
     def _require_response(self, call_name: str) -> bytes:
         if self._raw is None:
@@ -137,7 +144,7 @@ class PushExchange(Exchange):
     def finish(self, now: float) -> None:
         """Set `reply`, and report it to the engine."""
         response = peer_pb2.PushResponse.FromString(self._require_response("a push"))
-        origin, address = self._protocol.check_sender(response.sender)
+        origin, address = self._check_responder(response.sender)
         digest = self._protocol.read_digest(response)
         reply = self.reply = PushReply(
             response.fresh, response.agreed, digest, response.forgotten, response.purged_up_to, response.joining
@@ -151,8 +158,9 @@ class _CompareExchange(Exchange):
     """A digest comparison: one request and one response."""
 
     def finish(self, now: float) -> None:
-        response = self._protocol.read_comparison(self._require_response("a comparison"))
-        self._protocol.engine.on_pull_reply(self.call, *response, now)
+        origin, address, reply = self._protocol.read_comparison(self._require_response("a comparison"))
+        check_node_id(self._recipient, origin.node_id)
+        self._protocol.engine.on_pull_reply(self.call, origin, address, reply, now)
 
 
 class FetchExchange(Exchange):
@@ -178,7 +186,7 @@ class FetchExchange(Exchange):
                 self.done = True
                 return
             self._has_header = True
-            origin, address = self._protocol.check_sender(response.sender)
+            origin, address = self._check_responder(response.sender)
             engine.begin_delta(self.call, origin, address, self._expand_header(chunk.header), now)
         engine.merge_chunk(self.call, chunk, now)
         self._complete = chunk.complete
@@ -213,7 +221,7 @@ class ProbeExchange(Exchange):
     def finish(self, now: float) -> None:
         """Record the result. A relayed probe only sets `reached`, and is not reported to this node's engine."""
         response = peer_pb2.ProbeResponse.FromString(self._require_response("a probe"))
-        origin, address = self._protocol.check_sender(response.sender)
+        origin, address = self._check_responder(response.sender)
         self.reached = response.reached
         self.clock = response.unix_microseconds / 1e6
         self._protocol.engine.view.uptime.record_cluster_uptime(response.cluster_uptime_seconds, now)
@@ -241,6 +249,7 @@ class PeerProtocol:
         clock: returns the monotonic time, to measure transfers. The default is the time of the engine's last input.
 
     Attributes:
+        addressing: names the recipient of each call.
         links: the links to neighbours. The driver passes incoming frames to this object.
         serving: the quota of fetches that this node is serving.
         sender: this node's identity, included in every message.
@@ -251,11 +260,11 @@ class PeerProtocol:
         "_needs_whole_digest",
         "_stamps",
         "_transfers",
+        "addressing",
         "cluster",
         "engine",
         "links",
         "sender",
-        "sender_prefix",
         "serving",
     )
 
@@ -276,9 +285,9 @@ class PeerProtocol:
         """Addresses where one side could not decode the other's last digest. The next digest must list all origins."""
         self.serving = FairQuota(engine.settings.limits.max_inbound_syncs)
         self.sender: peer_pb2.Sender
-        self.sender_prefix: bytes
+        self.addressing = Addressing(engine.store)
         self._encode_sender()
-        self.links = Links(engine, lambda: wire.encode_hello(self.sender), self.check_caller, self._encode_message)
+        self.links = Links(engine, self._encode_hello, self.check_caller, self._encode_message)
 
     @property
     def supported_versions(self) -> wire.Versions:
@@ -321,8 +330,14 @@ class PeerProtocol:
     def _encode_sender(self) -> None:
         origin, address = self.engine.store.origin, self.engine.view.membership.directory.own_address
         self.sender = wire.encode_sender(self.cluster, origin, address, self.supported_versions)
-        # The sender is field 1 of every request, and concatenated protobuf messages merge, so this can be a prefix.
-        self.sender_prefix = peer_pb2.PushRequest(sender=self.sender).SerializeToString()
+
+    def encode_prefix(self, recipient: Recipient) -> bytes:
+        """Return the start of any request: the sender is always field 1, and concatenated protobuf messages merge."""
+        return peer_pb2.PushRequest(sender=wire.encode_recipient(self.sender, recipient)).SerializeToString()
+
+    def _encode_hello(self, link: Link) -> bytes:
+        recipient = Recipient() if link.peer is None else self.addressing.find_recipient(link.peer)
+        return wire.encode_hello(wire.encode_recipient(self.sender, recipient))
 
     def _encode_message(self, message: Message) -> list[bytes]:
         stamps = self._stamps(message.records) if self._stamps is not None and isinstance(message, Records) else ()
@@ -474,17 +489,19 @@ class PeerProtocol:
     # Incoming calls
 
     def check_caller(self, sender: peer_pb2.Sender) -> tuple[Origin, str]:
-        """Like `check_sender`, but also report an incompatible protocol version to the engine.
+        """Like `check_sender`, but also check the recipient, and report an incompatible version to the engine.
 
         Raises:
             RemoteError: the caller is rejected.
         """
         try:
-            return self.check_sender(sender)
+            caller = self.check_sender(sender)
         except RemoteError as error:
             if error.reason is Reason.INCOMPATIBLE_PROTOCOL:
                 self.engine.on_rejection(repr(sender.address[:100]), str(error))
             raise
+        self.addressing.check_recipient(wire.decode_recipient(sender))
+        return caller
 
     def handle_push(self, request: peer_pb2.PushRequest, now: float) -> peer_pb2.PushResponse:
         """Handle a Push request.

@@ -7,10 +7,10 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
 from gossip_grpc.common.srv_names import is_srv_name
-from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.model.records import Origin
+from gossip_grpc.core.node.addressing import list_remembered_members
 from gossip_grpc.node.peers.peer_errors import PeerErrors
-from gossip_grpc.node.peers.protocol import Step
+from gossip_grpc.node.peers.protocol import PeerProtocol, Step
 from gossip_grpc.node.peers.routes import look_up_address
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
 
@@ -34,13 +34,14 @@ class Seeds:
 
     def __init__(
         self,
-        engine: Engine,
+        protocol: PeerProtocol,
         step: Step,
         errors: PeerErrors,
         seeds: tuple[str, ...],
         resolved: Callable[[Mapping[str, Sequence[str]]], None],
     ) -> None:
-        self._engine = engine
+        self._engine = protocol.engine
+        self._addressing = protocol.addressing
         self._step = step
         self._errors = errors
         self._seeds = seeds
@@ -62,13 +63,14 @@ class Seeds:
         self._on_resolved(self._resolved)
         self._step(self._set_seeds)
 
-    def add(self, node_id: str, address: str) -> None:
+    def add(self, origin: Origin, address: str) -> None:
         """Use a node as an additional seed, until it is reaped or newer ones displace it."""
-        self._remembered = dict([*self._remembered.items(), (node_id, address)][-MAX_REMEMBERED_SEEDS:])
+        self._addressing.accept_cluster(origin)
+        self._remembered = dict([*self._remembered.items(), (origin.node_id, address)][-MAX_REMEMBERED_SEEDS:])
         self._on_resolved({**self._resolved, address: [address]})
         self._step(self._set_seeds)
 
-    def drop_reaped(self, node_id: str, now: float) -> None:
+    def drop_removed(self, node_id: str, now: float) -> None:
         """Stop using a remembered member as a seed once it has been reaped."""
         if node_id in self._remembered and node_id not in self._engine.store.members():
             del self._remembered[node_id]
@@ -76,10 +78,9 @@ class Seeds:
 
     def remember_members(self, now: float) -> None:
         """Use the members loaded from disk as additional seeds, since no configured seed may exist any more."""
-        own_id = self._engine.store.origin.node_id
-        members = {name: member_of(record).peer_address for name, record in self._engine.store.members().items()}
-        members.pop(own_id, None)
-        self._remembered = dict(random.sample(sorted(members.items()), min(len(members), MAX_REMEMBERED_SEEDS)))
+        members = list(list_remembered_members(self._engine.store).items())
+        chosen = set(random.sample(members, min(len(members), MAX_REMEMBERED_SEEDS)))
+        self._remembered = dict(filter(chosen.__contains__, members))  # the newest member at an address counts
         self._set_seeds(now)
 
     async def _resolve_loop(self, seed: str, sleep: Callable[[float], Awaitable[None]]) -> None:
@@ -107,5 +108,6 @@ class Seeds:
         unresolved = sum(seed not in self._resolved for seed in self._seeds)
         hosts = (found for seed, found in self._resolved.items() if not is_srv_name(seed))
         twins = [(min(found), max(found)) for found in hosts if sorted("[" in one for one in found) == [False, True]]
+        self._addressing.set_seeds(resolved, self._remembered)
         remembered = self._remembered.values()
         self._engine.set_seeds(resolved, now, remembered=remembered, unresolved=unresolved, twins=twins)

@@ -10,7 +10,7 @@ from functools import partial
 
 from gossip_grpc.common.platforms.clocks import seconds_since_boot
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES, RemoteClock
-from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.core.members.membership import MemberState, Peer
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2, query_pb2
@@ -259,4 +259,5 @@ class AskedQuery:
 async def _call_directly(driver: Driver, request: peer_pb2.QueryRequest, seconds: float) -> peer_pb2.QueryResponse:
     if (address := driver.engine.view.membership.directory.address(request.target_node_id)) is None:
         raise RemoteError("the member was removed")
-    return await driver.members.call_address(address, QUERY, request, peer_pb2.QueryResponse, driver.now() + seconds)
+    peer = Peer(address, request.target_node_id)
+    return await driver.members.call_address(peer, QUERY, request, peer_pb2.QueryResponse, driver.now() + seconds)

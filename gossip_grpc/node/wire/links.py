@@ -29,6 +29,7 @@ from gossip_grpc.core.messages import (
 )
 from gossip_grpc.core.model.limits import is_name
 from gossip_grpc.core.model.records import Dot, Origin
+from gossip_grpc.core.node.addressing import MAX_KNOWN_ORIGINS, Recipient
 from gossip_grpc.errors import Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.node.wire.common import decode_origin, encode_origin, malformed_error
@@ -81,6 +82,19 @@ def decode_sender(
     if len(address) > 300 or ":" not in address:
         raise malformed_error("sender.address", "HOST:PORT", address[:60])
     return origin, address
+
+
+def encode_recipient(sender: peer_pb2.Sender, recipient: Recipient) -> peer_pb2.Sender:
+    """Return a copy of this node's identity for a request to one recipient."""
+    named = peer_pb2.Sender(recipient=recipient.node_id, known_origins=map(encode_origin, recipient.known_origins))
+    named.MergeFrom(sender)
+    return named
+
+
+def decode_recipient(sender: peer_pb2.Sender) -> Recipient:
+    """Validate and decode the recipient of a request."""
+    origins = sender.known_origins[: 2 * MAX_KNOWN_ORIGINS]
+    return Recipient(sender.recipient, [decode_origin(origin, "sender.known_origins") for origin in origins])
 
 
 def decode_target(request: peer_pb2.ProbeRequest) -> Origin:

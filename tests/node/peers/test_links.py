@@ -224,9 +224,9 @@ async def test_an_unreachable_neighbour_is_redialled_until_it_responds() -> None
 async def test_another_node_at_the_address_of_a_neighbour_is_rejected() -> None:
     async with neighbours("a", "b") as (a, b):
         a.want_at((b.address, "c"))
-        await a.until(lambda: a.complaints)
-        assert "but found b" in a.complaints[0]
-        assert not a.told
+        await a.until(lambda: a.told)
+        assert set(a.told) == {"c FAILED_PRECONDITION"}
+        assert not b.told
 
 
 async def test_a_node_of_another_cluster_is_rejected() -> None:

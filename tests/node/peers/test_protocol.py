@@ -69,6 +69,7 @@ def test_a_request_is_its_sender_and_its_body() -> None:
     here = protocol("a")
     (raw,) = push(here, protocol("b"), PushRequest(records=[register("k", "v")]))
     whole = peer_pb2.PushRequest(sender=here.sender, delta=next(encode_records([register("k", "v")], 200)))
+    whole.sender.recipient = "b"
     assert raw == whole.SerializeToString()
 
 
@@ -330,3 +331,13 @@ def test_a_node_that_was_idle_responds_with_the_current_time() -> None:
     there.engine.set_wall_offset(1_000)
     [response] = there.handle_pull(peer_pb2.PullRequest(sender=protocol("a").sender), 30.0)
     assert response.unix_microseconds == 1_030_000_000
+
+
+@pytest.mark.parametrize("request_", [PullRequest(digest_hash=1), PushRequest(records=[register("k", "v")])])
+def test_a_caller_rejects_the_response_of_a_node_that_ignores_the_recipient(request_) -> None:
+    here = protocol("a")
+    exchange = here.begin_call(call_of(here, protocol("b"), request_))
+    exchange.on_response(peer_pb2.PushResponse(sender=protocol("stranger").sender).SerializeToString(), 0.0)
+    with pytest.raises(RemoteError, match="the call is for 'b', but stranger"):
+        exchange.finish(0.0)
+    assert not here.engine.membership.directory.peers()

@@ -20,6 +20,7 @@ writes that its node had seen) and on its own ordering of records, so a bug in t
 | `clocks`      | a node's Lamport clock is at least that of every write it covers                                  |
 | `bookkeeping` | fingerprints, counts and listings match the records                                               |
 | `messages`    | no message exceeds 4 MiB                                                                          |
+| `separation`  | no node has a write or a member of another cluster                                                |
 
 The final checks run once every fault is repaired and the cluster has converged:
 
@@ -51,7 +52,7 @@ from gossip_grpc.lab.sim.checkers.counters import (
     check_requests,
     check_windows,
 )
-from gossip_grpc.lab.sim.checkers.members import check_members
+from gossip_grpc.lab.sim.checkers.members import check_members, check_separation
 from gossip_grpc.lab.sim.checkers.replication import (
     check_bookkeeping,
     check_causality,
@@ -84,6 +85,7 @@ _ALWAYS: dict[str, Check] = {
         check_clocks,
         check_bookkeeping,
         check_messages,
+        check_separation,
     )
 }
 

@@ -32,3 +32,11 @@ def check_members(world: World, truth: GroundTruth) -> Iterator[str]:
         state = host.engine.sync_state
         if len(running) == len(truth.machines) and not state.is_in_sync:
             yield f"all nodes are running, and {host.name} {state.problem}"
+
+
+def check_separation(world: World, truth: GroundTruth) -> Iterator[str]:
+    """No node has a write of another cluster, which includes its member records."""
+    foreign = {host.name for host in world.hosts.values() if host.cluster != truth.cluster}
+    for host in truth.machines:
+        if writers := foreign.intersection(origin.node_id for origin in host.store.coverage.origins()):
+            yield f"{host.name} has writes of {', '.join(sorted(writers))}, from another cluster"

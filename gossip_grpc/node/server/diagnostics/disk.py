@@ -16,6 +16,7 @@ import random
 from collections.abc import Callable
 
 from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.members.membership import Peer
 from gossip_grpc.core.replica.compatibility import is_non_voter
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import peer_pb2
@@ -176,7 +177,7 @@ class DiskMonitor:
         request, deadline = peer_pb2.ProbeRequest(target_node_id=name), self._driver.now() + PEER_PROBE_TIMEOUT
         try:
             response = await self._driver.members.call_address(
-                address, PROBE, request, peer_pb2.ProbeResponse, deadline
+                Peer(address, name), PROBE, request, peer_pb2.ProbeResponse, deadline
             )
         except MemberCallError:
             return False
