@@ -86,14 +86,14 @@ def encode_response(query: Message, reply: Reply, *, tcp: bool) -> bytes:
                     renderer.add_rdataset(section, name, record, want_shuffle=False)
     renderer.counts[ADDITIONAL] += bool(opt)
     renderer.write_header()
-    return renderer.get_wire() + opt
+    return bytes(renderer.get_wire() + opt)
 
 
 @cache
 def _encode_opt(flags: int) -> bytes:
     """Return the OPT record of a response. There are only four, and rendering one takes a fifth of a query's time."""
     (renderer := Renderer()).add_edns(0, flags, MAX_EDNS_BYTES)
-    return renderer.get_wire()[-_OPT_BYTES:]
+    return bytes(renderer.get_wire()[-_OPT_BYTES:])
 
 
 def empty_response(question: bytes, code: int = dns.rcode.NOERROR, *, truncated: bool = False) -> bytes | None:
