@@ -5,6 +5,7 @@ import sys
 
 import pytest
 
+from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE
 
 PREAMBLE = """
@@ -38,8 +39,10 @@ asyncio.new_event_loop().run_until_complete(main())
 
 @pytest.mark.parametrize(("node", "is_free"), [("contextlib.nullcontext()", False), ("BlockingNode(first)", True)])
 def test_a_forked_child_keeps_a_slot_unless_its_parent_runs_the_node(tmp_path, node, is_free):
+    [address] = free_ports(1)
     program = f"""
-import socket
+import dataclasses, socket
+config = dataclasses.replace(config, peer_listen="{address}", join=("{address}",))
 parent, child = socket.socketpair()
 with worker_slot(config) as first, {node}:
     if not os.fork():

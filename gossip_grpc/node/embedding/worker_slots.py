@@ -27,7 +27,6 @@ from gossip_grpc.process.runtime.directories import (
     read_small_file,
     replace_small_file,
 )
-from gossip_grpc.process.runtime.logs import get_logger
 
 MAX_ID_PREFIX_LENGTH = 110
 """Leaves room for the slot's number and a random suffix in a node ID."""
@@ -41,14 +40,12 @@ def worker_slot(config: Config) -> Iterator[Config]:
     directory. Start and stop the node inside the block. Workers share slots if their `cluster`, `join` and `node_id`
     are equal. A child that is forked before the node starts keeps the slot too, so that it can run the node.
 
-    Workers find each other only through `join`. Without it, each further worker logs a warning.
-
     Args:
         config: the settings of all workers. `node_id` is the prefix of their IDs. `data_dir` holds the slots; by
             default they are in the temporary directory.
 
     Raises:
-        ConfigError: the directory cannot be used.
+        ConfigError: the directory cannot be used, or a second worker has no `join` through which to find the first.
     """
     identity = f"{config.cluster} {sorted(config.join)} {config.node_id}"
     with ExitStack() as stack:
@@ -60,9 +57,9 @@ def worker_slot(config: Config) -> Iterator[Config]:
         except OSError as error:
             raise ConfigError(f"data_dir: cannot create a worker slot: {error}") from error
         if not slot.is_first and not config.join:  # another worker holds an earlier slot
-            get_logger(node_id=node_id).warning(
-                "workers that share a slot directory have no seed, so each is a cluster of its own",
-                hint="set join to the peer address of a daemon, and voter to off",
+            raise ConfigError(
+                "join: another worker is running, but without a seed each would be a cluster of its own; set join to "
+                "the peer address of a daemon, and voter to off"
             )
         yield dataclasses.replace(config, node_id=node_id, data_dir=str(slot.data_dir))
 

@@ -5,7 +5,6 @@ from __future__ import annotations
 from pathlib import Path
 
 import pytest
-from structlog.testing import capture_logs
 
 from gossip_grpc import BlockingNode, Config, ConfigError, worker_slot
 from gossip_grpc.testing import cluster
@@ -24,7 +23,7 @@ def test_successive_workers_are_one_member_with_one_share(tmp_path: Path) -> Non
 
 
 def test_concurrent_workers_get_different_slots(tmp_path: Path) -> None:
-    config = Config(node_id="w" * 128, data_dir=str(tmp_path))
+    config = Config(node_id="w" * 128, join=("127.0.0.1:1",), data_dir=str(tmp_path))
     with worker_slot(config) as first, worker_slot(config) as second:
         assert first.node_id != second.node_id
         assert first.data_dir != second.data_dir
@@ -37,8 +36,7 @@ def test_an_unusable_directory_is_a_configuration_error(tmp_path: Path) -> None:
         pass
 
 
-@pytest.mark.parametrize(("join", "warnings"), [((), 1), (("127.0.0.1:7946",), 0)])
-def test_a_second_worker_without_a_seed_is_warned(tmp_path: Path, join: tuple[str, ...], warnings: int) -> None:
-    config = Config(data_dir=str(tmp_path), join=join)
-    with capture_logs() as logs, worker_slot(config), worker_slot(config):
-        assert ["set join" in line["hint"] for line in logs] == [True] * warnings
+def test_a_second_worker_needs_a_seed(tmp_path: Path) -> None:
+    config = Config(data_dir=str(tmp_path))
+    with worker_slot(config), pytest.raises(ConfigError, match="set join"), worker_slot(config):
+        pass
