@@ -138,10 +138,11 @@ class NodeProcess:
 class Cluster:
     """Nodes n00, n01, ... that all join through the first one: `async with Cluster(20) as cluster: ...`."""
 
-    def __init__(self, count: int, settings: Mapping[str, object] | None = None) -> None:
+    def __init__(self, count: int, settings: Mapping[str, object] | None = None, *, has_voters: bool = False) -> None:
+        voters = {"initial_voters": ",".join(f"n{number:02}" for number in range(count))} if has_voters else {}
         self.nodes: list[NodeProcess] = []
         self._count = count
-        self._settings = settings
+        self._settings = {**voters, **(settings or {})}
 
     async def __aenter__(self) -> Self:
         try:

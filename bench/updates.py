@@ -23,12 +23,12 @@ import grpc
 from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
-from bench.results import Benchmark, Measurement, at_most, divide_by_median
+from bench.results import Benchmark, Measurement
 from gossip_grpc.core.conditions.reservation import KEEP_SECONDS
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc
 from gossip_grpc.node.embedding.node import run_loop
 
-DEFAULT, STRICT, ETCD = "default", "strict_conditions", "etcd"
+OURS, ETCD = "gossip-grpc", "etcd"
 KEY = "record"
 
 PACES = {"50 a second": (0.02, 60), "one every 1.5 s": (1.5, 5)}
@@ -50,10 +50,10 @@ async def _update(stub: kv_pb2_grpc.KeyValueServiceAsyncStub) -> None:
     await stub.Apply(request, timeout=10)
 
 
-async def _start_nodes(stack: contextlib.AsyncExitStack, directory: Path, name: str) -> list[Update]:
+async def _start_nodes(stack: contextlib.AsyncExitStack, directory: Path) -> list[Update]:
     """Start a cluster, and return an update at its deciding member and one at another node."""
-    settings = {"data_dir": directory / f"{name}-{{node_id}}", "strict_conditions": "on" if name == STRICT else "off"}
-    cluster = await stack.enter_async_context(Cluster(servers.NODES, settings))
+    settings = {"data_dir": directory / "{node_id}"}
+    cluster = await stack.enter_async_context(Cluster(servers.NODES, settings, has_voters=True))
     deciding = (await cluster.statuses())[0].deciding_member
     updates: list[Update] = []
     for node in sorted(cluster.nodes, key=lambda node: node.node_id != deciding)[: len(PLACES)]:
@@ -82,7 +82,7 @@ async def _collect_medians(runs: int) -> dict[str, dict[str, list[float]]]:
         etcd = EtcdClient((await stack.enter_async_context(servers.etcd())).address)
         stack.push_async_callback(etcd.close)
         await etcd.put_many([(KEY, servers.VALUE)])
-        systems = {name: await _start_nodes(stack, directory, name) for name in (DEFAULT, STRICT)}
+        systems = {OURS: await _start_nodes(stack, directory)}
         systems[ETCD] = [partial(etcd.update, KEY, servers.VALUE)]
         for updates in systems.values():
             for update in updates:
@@ -104,11 +104,7 @@ def run(runs: int) -> list[Measurement]:
     except programs.Missing as missing:
         print(f"updates is skipped: {missing}", file=sys.stderr)
         return []
-    lines = [Measurement(case, "ms", values, who=name) for case in medians for name, values in medians[case].items()]
-    for case, values in medians.items():
-        ratios = divide_by_median(values[STRICT], values[DEFAULT])
-        lines.append(Measurement(f"{case}: ratio", "x default", ratios, at_most(2), who=STRICT))
-    return lines
+    return [Measurement(case, "ms", values, who=name) for case in medians for name, values in medians[case].items()]
 
 
-BENCHMARK = Benchmark("updates", "a conditional update with and without strict_conditions, beside etcd", run)
+BENCHMARK = Benchmark("updates", "a conditional update beside etcd", run)

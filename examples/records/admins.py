@@ -10,7 +10,7 @@ from typing import Self
 from directory import Directory
 
 from gossip_grpc import Client, ConditionFailedError, GossipError
-from gossip_grpc.client import Applied, Dot
+from gossip_grpc.client import Dot
 
 MAX_USERS = 6
 """So few users that the admins often pick the same one."""
@@ -24,8 +24,9 @@ class Admin(threading.Thread):
         outcomes: how many changes of each kind were acknowledged, and how many were rejected or failed.
     """
 
-    def __init__(self, client: Client) -> None:
+    def __init__(self, client: Client, *, is_at_office: bool) -> None:
         super().__init__()
+        self._is_at_office = is_at_office
         self.writes: dict[Dot, str] = {}
         self.outcomes: Counter[str] = Counter()
         self._directory = Directory(client)
@@ -42,23 +43,25 @@ class Admin(threading.Thread):
     def run(self) -> None:
         while not self._is_done.wait(0.1):
             try:
-                kind, applied = self._make_change()
-                self.writes |= {dot: key for key, dot in applied.dots.items()}
+                kind, dots = self._make_change()
+                self.writes |= {dot: key for key, dot in dots.items()}
             except ConditionFailedError:
                 kind = "rejected"  # a real admin would now see the other's change
             except GossipError:
                 kind = "failed"
             self.outcomes[kind] += 1
 
-    def _make_change(self) -> tuple[str, Applied]:
+    def _make_change(self) -> tuple[str, Mapping[str, Dot]]:
         directory, text = self._directory, secrets.token_hex(4)
         users = directory.list_users()
-        if random.randrange(MAX_USERS) >= len(users):
+        if not (users or self._is_at_office):
+            return "idle", {}
+        if self._is_at_office and random.randrange(MAX_USERS) >= len(users):
             return "created", directory.create_user(text, phone="none")
         user_id, user = random.choice(list(users.items()))
-        match random.choices(["edited", "renamed", "deleted"], [12, 3, 1])[0]:
+        match random.choices(["edited", "renamed", "deleted"], [12, 3, 1] if self._is_at_office else [1, 0, 0])[0]:
             case "edited":
-                return "edited", directory.edit_field(user_id, user, random.choice(["phone", "title"]), text)
+                return "edited", directory.edit_field(user_id, random.choice(["phone", "title"]), text)
             case "renamed":
                 return "renamed", directory.rename_user(user_id, user, text)
         return "deleted", directory.delete_user(user)

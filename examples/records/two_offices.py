@@ -14,13 +14,13 @@ from dataclasses import replace
 from pathlib import Path
 
 from admins import Admin, find_missing_writes
-from directory import Directory
 
 from gossip_grpc import BlockingNode, Client, Config, DeadlineError
 from gossip_grpc.client import Dot
 from gossip_grpc.testing import partition
 
 TIMEOUT = 60.0
+OFFICE = ("office-1", "office-2")
 
 
 def start_node(stack: ExitStack, config: Config) -> BlockingNode:
@@ -31,11 +31,13 @@ def start_node(stack: ExitStack, config: Config) -> BlockingNode:
 
 def start_nodes(stack: ExitStack, folder: Path) -> list[BlockingNode]:
     nodes: list[BlockingNode] = []
-    for name in ("office-1", "office-2", "branch-1"):
+    for name in (*OFFICE, "branch-1"):
         config = Config(
             node_id=name,
             profile="wan",
             zone=name.partition("-")[0],
+            initial_voters=OFFICE if name in OFFICE else (),
+            conditional_prefixes=("logins/", "users/") if name in OFFICE else (),
             data_dir=str(folder / name),
             history_prefixes=("*",),
             peer_listen="127.0.0.1:0",
@@ -52,8 +54,8 @@ def restart_node(stack: ExitStack, node: BlockingNode) -> BlockingNode:
     return start_node(stack, config)
 
 
-def start_admins(stack: ExitStack, *clients: Client) -> list[Admin]:
-    return [stack.enter_context(Admin(client)) for client in clients]
+def start_admins(stack: ExitStack, office: Client, branch: Client) -> list[Admin]:
+    return [stack.enter_context(Admin(client, is_at_office=client is office)) for client in (office, branch) * 2]
 
 
 def report_changes(title: str, admins: list[Admin]) -> dict[Dot, str]:
@@ -69,7 +71,7 @@ def main(stack: ExitStack, folder: Path) -> int:
     branch = at_nodes[2]
 
     with ExitStack() as working:
-        admins = start_admins(working, office, office, branch, branch)
+        admins = start_admins(working, office, branch)
         for index in (0, 1):
             time.sleep(2)  # the admins edit meanwhile
             nodes[index] = restart_node(stack, nodes[index])
@@ -77,7 +79,7 @@ def main(stack: ExitStack, folder: Path) -> int:
 
     with partition(nodes[:2], nodes[2:]):
         with ExitStack() as working:
-            admins = start_admins(working, office, office, branch, branch)
+            admins = start_admins(working, office, branch)
             time.sleep(4)  # long enough for both sites to edit the same fields
         writes |= report_changes("While the branch is offline", admins)
         print("The branch reports:", next(problem for problem in branch.status().problems if "only at" in problem))
@@ -92,7 +94,7 @@ def main(stack: ExitStack, folder: Path) -> int:
     branch.wait_for_copies(other_site=True, timeout=60)  # a conflict shows only once the sites have synced
     displaced = branch.kv.displaced()  # a journal ends with its disk, so a real operator saves this
     print(f"{len(displaced)} writes of the branch were replaced by the office.")
-    Directory(branch).create_user("last-customer")
+    branch.kv.put("sales/last", "one lamp")
     at_branch = list(branch.kv.list())
     branch.leave(wait=True)
     nodes[2].stop()

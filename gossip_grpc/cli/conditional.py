@@ -34,8 +34,7 @@ def create(
 ) -> None:
     """Write a key only if it has no value.
 
-    The exit code is 7 if the key has one. This is no lock: two sites can both create the key, and the later write wins.
-    So can the two sides of a partition, unless the nodes run with --strict-conditions.
+    The exit code is 7 if the key has one. A cluster of several nodes needs --initial-voters.
 
     Examples:
       gossip-grpc kv create logins/ann 7f3a
@@ -79,9 +78,7 @@ def apply(
     Each option may be repeated, for up to 100 changes. If a condition fails, nothing changes, and the exit code is 7.
     As with `kv put`, a written key never expires, unless you pass --ttl or --keep-expiry.
 
-    One member checks the conditions of a whole site. This is no lock: two commands can both succeed at different sites,
-    and `kv put` ignores conditions. The later write then wins. Unless the nodes run with --strict-conditions, the same
-    holds during a partition, and when that member crashes.
+    A majority of the site's voters confirms the outcome. `kv put` ignores conditions, so do not mix the two on one key.
 
     Examples:
       gossip-grpc kv apply --if stock/7 n1/1798737600000:42 --put stock/7 11
@@ -116,7 +113,7 @@ def edit(settings: SharedOptions, key: str, exact: bool, durability: str | None)
     """Edit the value of a key in $VISUAL or $EDITOR, or create the key.
 
     If another client changes the key meanwhile, nothing is written, the exit code is 7, and your version stays in a
-    file. The key keeps its expiry time. This is no lock, and has the limits of `kv apply`.
+    file. The key keeps its expiry time. In a cluster without voters, the command prints how to write that file.
 
     Most editors end the last line. That newline is removed if the value had none, unless you pass --exact.
 

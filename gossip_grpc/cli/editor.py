@@ -14,7 +14,7 @@ import click
 
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.common.platforms.children import DEFAULT_EDITOR, quote_argument, run_interactive
-from gossip_grpc.errors import GossipError
+from gossip_grpc.errors import GossipError, Reason
 
 
 @contextmanager
@@ -41,8 +41,16 @@ def edit_value(key: str, before: str | bytes, *, is_exact: bool) -> Iterator[str
             edited = _run_editor(path)
             edited = edited if is_exact else _remove_added_newline(edited, original)
             yield edited if isinstance(before, bytes) else _decode(edited, before)
-        except BaseException:
+        except BaseException as error:
             abandon()
+            if isinstance(error, GossipError) and error.reason == Reason.NO_VOTERS:
+                path.write_bytes(edited)
+                words = ("--file", str(path), *["--"] * key.startswith("-"), key)
+                command = f"gossip-grpc kv put {' '.join(map(quote_argument, words))}"
+                click.echo(
+                    f"To write it without the check, and without an expiry time, run this for the same node: {command}",
+                    err=True,
+                )
             raise
         shutil.rmtree(folder)
 

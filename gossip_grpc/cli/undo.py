@@ -6,7 +6,7 @@ Each write is conditional on the version that the history showed as current, so 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby
@@ -17,7 +17,7 @@ from typing import TYPE_CHECKING, Any
 from gossip_grpc.cli import show
 from gossip_grpc.cli.history_coverage import find_uncovered, has_missed
 from gossip_grpc.cli.values import count_bytes
-from gossip_grpc.errors import ConditionFailedError, GossipError
+from gossip_grpc.errors import ConditionFailedError, GossipError, Reason
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Dot, History, HistorySource, Version
@@ -27,6 +27,8 @@ MAX_BATCH_KEYS, MAX_BATCH_BYTES = 100, 240 << 10
 
 MAX_ARRIVAL_DELAY = 2.0
 """Seconds after which a write reaches a node so late that the node may have missed the key's previous value."""
+
+_NEEDS_VOTERS = (Reason.NO_VOTERS, Reason.NO_MAJORITY)
 
 
 class Outcome(StrEnum):
@@ -152,18 +154,40 @@ def apply_steps(client: Client, steps: Sequence[Step], durability: str | None, n
             versions = {key: step.version for key, step in batch.items()}
             conditions = {key: step.expected for key, step in batch.items()}
             try:
-                write_versions(client, versions, conditions, durability, time.monotonic() + clock_offset)
+                _write_versions(client, versions, conditions, durability, time.monotonic() + clock_offset)
             except ConditionFailedError as error:
                 batch.pop(error.metadata["key"]).outcome = Outcome.CONFLICT
             except GossipError as error:
-                error.args = (f"{error} ({show.format_count(done, 'key')} restored before; it is safe to run again)",)
+                advice = (
+                    "pass --unchecked to restore without voters"
+                    if error.reason in _NEEDS_VOTERS
+                    else "it is safe to run again"
+                )
+                error.args = (f"{error} ({show.format_count(done, 'key')} restored before; {advice})",)
                 raise
             else:
                 done += len(batch)
                 break
 
 
-def write_versions(
+def put_steps(client: Client, steps: Sequence[Step], durability: str | None, node_time: float) -> None:
+    """Write the values of a plan without conditions."""
+    put_versions(client, [step.version for step in steps if step.is_write], durability, node_time)
+
+
+def put_versions(client: Client, versions: Iterable[Version], durability: str | None, node_time: float) -> None:
+    """Write earlier values as plain puts, which need no voters. Each keeps the rest of its lifetime."""
+    from gossip_grpc.client import Item  # noqa: PLC0415 - imports gRPC
+
+    clock_offset = node_time - time.monotonic()
+
+    def find_ttl(version: Version) -> float | None:
+        return version.expires_at and max(version.expires_at - time.monotonic() - clock_offset, 0.001)
+
+    client.kv.put_many((Item(one.key, _value_of(one), ttl=find_ttl(one)) for one in versions), durability=durability)
+
+
+def _write_versions(
     client: Client,
     versions: Mapping[str, Version],
     conditions: Mapping[str, Dot | None],

@@ -120,6 +120,17 @@ def test_edit_keeps_both_versions_after_a_conflict(nodes, tmp_path, monkeypatch)
     assert nodes[1].kv.get("config.json").value == "theirs"
 
 
+@pytest.mark.real
+def test_edit_in_a_cluster_without_voters_prints_a_command_that_writes_the_file(tmp_path, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(tmp_path))
+    with blocking_cluster(2, initial_voters=()) as (node, _):
+        node.kv.put("it's $mine", "old")
+        result = run(node, "kv edit " + shlex.quote("it's $mine"), VISUAL="echo er >>")
+        assert "--initial-voters n1,n2" in result.stderr
+        run(node, re.search(r"gossip-grpc (kv put .*)", result.stderr)[1])
+        assert node.kv.get("it's $mine").value == "older"
+
+
 def test_wait_for_copies_names_the_copies_also_after_a_timeout(nodes):
     assert run(nodes[0], "wait-for-copies --timeout 30s").stdout.split() == [
         "MEMBER",

@@ -187,11 +187,11 @@ def test_a_terminated_backup_leaves_no_partial_file(tmp_path: Path) -> None:
 
 
 @pytest.mark.long
-async def test_a_strict_cluster_is_rebuilt_from_one_backup_under_its_old_names(tmp_path: Path) -> None:
+async def test_a_cluster_with_voters_is_rebuilt_from_one_backup_under_its_old_names(tmp_path: Path) -> None:
     """The order of docs/kubernetes.md: the restored node first, and then the empty ones."""
 
     def start(name: str, *seeds: Node, disks: str) -> Node:
-        return Node(config(name, *seeds, data_dir=str(tmp_path / disks / name), strict_conditions="on"))
+        return Node(config(name, *seeds, data_dir=str(tmp_path / disks / name), initial_voters=("a", "b", "c")))
 
     async with start("a", disks="old") as a, start("b", a, disks="old") as b, start("c", a, disks="old") as c:
         await settle(a, b, c)

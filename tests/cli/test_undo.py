@@ -16,7 +16,7 @@ from gossip_grpc import InvalidArgumentError, Node
 from gossip_grpc.cli import history_coverage, undo
 from gossip_grpc.cli.history_coverage import find_uncovered
 from gossip_grpc.cli.times import PastTimeType, format_time
-from gossip_grpc.client import Dot, History, HistoryGap, HistorySource, Origin, Version, VersionState
+from gossip_grpc.client import Dot, History, HistoryGap, HistorySource, Item, Origin, Version, VersionState
 from gossip_grpc.core.model import records
 from gossip_grpc.node.storage.journal import Journal
 from gossip_grpc.process.security.access import Role
@@ -170,7 +170,10 @@ async def test_one_key_gets_its_expiry_time_back_and_never_becomes_permanent():
         before = await node.kv.get("k")
         await node.kv.put("k", "wrong")
         await command(node, "restore", "k")
-        assert ((entry := await node.kv.get("k")).value, entry.expires_at) == ("right", before.expires_at)
+        assert ((entry := await node.kv.get("k")).value, entry.expires_at) == (
+            "right",
+            pytest.approx(before.expires_at, abs=1),
+        )
         await node.kv.put("k", "wrong")
         await node.kv.restore((await node.kv.history("k"))[1])
         assert (await node.kv.get("k")).expires_at == pytest.approx(before.expires_at, abs=5)
@@ -204,8 +207,22 @@ async def test_an_undo_reports_a_value_that_no_journal_has_seen(tmp_path, monkey
             await agree(a, b)
             single = await command(b, "restore", "u/1")
             assert (single.exit_code, (await read_all(b))["u/1"]) == (6, "wrong")
-            done = await command(b, "restore", "--prefix=u/", f"--since={since}", "--overwrite")
+            done = await command(b, "restore", "--prefix=u/", f"--since={since}", "--overwrite", "--unchecked")
             assert (done.exit_code, "1 key, such as 'u/1'" in done.stderr) == (6, True)
+
+
+async def test_a_cluster_without_voters_restores_one_key_and_with_unchecked_a_prefix():
+    async with cluster(2, history_prefixes="*") as (node, _):
+        await node.kv.put_many([Item("u/1", "one", ttl=600), Item("u/2", "two", ttl=600), ("u/3", "three")])
+        since = await mark_time()
+        for key in ("u/1", "u/2", "u/3"):
+            await node.kv.delete(key)
+        assert (await command(node, "restore", "u/1")).exit_code == 0
+        refused = await command(node, "restore", "--prefix=u/", f"--since={since}")
+        assert ("--unchecked" in refused.stderr, await read_all(node)) == (True, {"u/1": "one"})
+        await command(node, "restore", "--prefix=u/", f"--since={since}", "--unchecked")
+        assert await read_all(node) == {"u/1": "one", "u/2": "two", "u/3": "three"}
+        assert [entry.expires_at is not None async for entry in node.kv.list()] == [True, True, False]
 
 
 @pytest.mark.parametrize(("before", "code"), [("flags/", 6), ("u/1", 6), ("u/", 0), ("*", 0)])

@@ -115,7 +115,6 @@ async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_gui
     four.release = site.folder / "release"
     four.release.mkdir()
     unpack(LAST, four.release, "gossip_grpc")
-    await four.run(f"sed -i /^initial_voters/d {CONFIG}")
     await follow(four, "upgrades.md", "Rollback")
     four.release = None
     await follow(one, "upgrades.md", "Rolling upgrade")

@@ -43,6 +43,7 @@ async def test_two_offices_keep_every_edit_and_the_branch_retires(network, tmp_p
 
     async def start(name):
         site = ("--profile", "wan", "--zone", name.partition("-")[0], "--voter", "on" if name in OFFICE else "off")
+        site += ("--initial-voters", ",".join(OFFICE), "--conditional-prefixes", "logins/,users/") * (name in OFFICE)
         await nodes.start(name, hosts[name], *site, "--data-dir", str(tmp_path / name), "--history-prefixes", "*")
 
         async def is_ready():
@@ -76,7 +77,9 @@ async def test_two_offices_keep_every_edit_and_the_branch_retires(network, tmp_p
 
         working = ExitStack()  # the admins need this loop, which relays their connections
         stack.push_async_callback(asyncio.to_thread, working.close)
-        admins = [working.enter_context(example.Admin(client)) for client in clients]
+        admins = [
+            working.enter_context(example.Admin(client, is_at_office=client in clients[:2])) for client in clients
+        ]
         for name in ("office-1", "branch-1", "office-2", "branch-2"):
             await let_admins_work(admins, 5)
             await nodes.stop(name)

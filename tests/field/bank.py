@@ -7,7 +7,7 @@ import time
 
 from gossip_grpc import AsyncClient, ConditionFailedError, GossipError
 from tests.field.linearizability import History
-from tests.field.strict_site import CALL_TIMEOUT
+from tests.field.voter_site import CALL_TIMEOUT
 from tests.support.nodes import until
 
 ACCOUNTS = [f"accounts/{number}" for number in range(8)]

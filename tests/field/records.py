@@ -43,7 +43,7 @@ class RecordWorker:
         self._count += 1
         node, other = self._rng.sample(self._world.deployment.nodes, 2)
         neighbour = self._rng.choice([one for one in self._world.deployment.nodes if one.zone == node.zone])
-        key = f"ledger/{self._world.act}/{node.zone}"
+        key = f"ledger/{node.zone}/{self._world.act}"
         await asyncio.gather(self._append(key, node.name, "a"), self._append(key, neighbour.name, "b"))
         with suppress(GossipError):
             await self._confirm_write(node.name)

@@ -9,7 +9,7 @@ import time
 import pytest
 
 from tests.field.bank import Bank
-from tests.field.strict_site import (
+from tests.field.voter_site import (
     NAMES,
     Site,
     break_link,
@@ -27,8 +27,7 @@ FAULTS = (kill, stop, stall, cut_off, replace, shut_down, kill_all, break_link)
 
 @pytest.mark.parametrize("minutes", [pytest.param(0, marks=pytest.mark.long), pytest.param(20, marks=pytest.mark.soak)])
 async def test_the_history_is_linearizable_and_the_total_is_unchanged(network, tmp_path, minutes):
-    declared = {"GOSSIP_INITIAL_VOTERS": ",".join(NAMES)} if minutes else {}  # the short run covers the guess
-    site, rng = Site(network, tmp_path, {"GOSSIP_STRICT_CONDITIONS": "on", **declared}), random.Random(minutes)
+    site, rng = Site(network, tmp_path, {"GOSSIP_INITIAL_VOTERS": ",".join(NAMES)}), random.Random(minutes)
     faulthandler.dump_traceback_later(60 * (minutes + 15), exit=True, file=sys.__stderr__)  # replaces the usual limit
     bank, faults = Bank(site.address), 0
     try:

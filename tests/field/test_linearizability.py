@@ -1,11 +1,11 @@
-"""Porcupine accepts the simulated histories of `strict_conditions`, and rejects those of faulty code."""
+"""Porcupine accepts the simulated histories of conditional writes, and rejects those of faulty code."""
 
 import pytest
 
 from gossip_grpc.core.model.records import value_of
 from gossip_grpc.errors import Reason
 from gossip_grpc.lab.sim.actions import Simulation
-from gossip_grpc.lab.sim.conditions.generate_strict import generate_strict_conditions
+from gossip_grpc.lab.sim.conditions.generate import generate_conditions
 from gossip_grpc.lab.sim.conditions.serial import PENDING
 from gossip_grpc.lab.sim.conditions.workload import BRIEF_PREFIX
 from gossip_grpc.lab.sim.faults import plant_fault
@@ -28,7 +28,7 @@ def simulate(text, seed=0):
     world, history = Simulation(parse(text), seed), History()
     world.run_until(world.schedule.actions[-1].time + 10)
     for call in world.conditions.calls:
-        if not any(key.startswith(BRIEF_PREFIX) for key in call.read):
+        if not any(BRIEF_PREFIX in key for key in call.read):
             conditions = {key: value_of(entry) if entry else "" for key, entry in call.read.items()}
             writes = dict.fromkeys(call.change.deletes, "") | {put.key: put.value for put in call.change.puts}
             outcome, conflict = OUTCOMES.get(call.outcome), call.conflict.key if call.conflict else ""
@@ -40,7 +40,7 @@ def simulate(text, seed=0):
 
 @pytest.mark.parametrize("seed", range(12))
 def test_generated_histories_are_linearizable(seed):
-    history = simulate(generate_strict_conditions(seed), seed)
+    history = simulate(generate_conditions(seed), seed)
     assert history.counts["ok"] > 2
     assert history.is_linearizable()
 
@@ -55,7 +55,7 @@ def test_generated_histories_are_linearizable(seed):
     ],
 )
 def test_the_history_of_a_planted_fault_is_rejected(fault, calls):
-    text = f"cluster 3 strict=on; at 1900ms create n1 taken; at 2s cut n1 | n2 n3; {calls}; at 12s heal"
+    text = f"cluster 3 declared=on; at 1900ms create n1 taken; at 2s cut n1 | n2 n3; {calls}; at 12s heal"
     text = text.replace(";", "\n")
     assert simulate(text).is_linearizable()
     with plant_fault(fault):

@@ -166,6 +166,11 @@ class World:
     async def start(self, name: str, *, ahead: float = 0.0) -> None:
         """Start a node with its wall clock `ahead` seconds ahead, and wait until it accepts writes."""
         env = dict(self.settings) | (self.build.env if self.build else {})
+        node = self.deployment.nodes[self.names.index(name)]
+        site = sorted((one for one in self.deployment.nodes if one.zone == node.zone), key=lambda one: not one.is_voter)
+        # With this prefix, the last release ignores a setting that it does not know.
+        env["DEFAULT_GOSSIP_INITIAL_VOTERS"] = ",".join(one.name for one in site[:3])
+        env["DEFAULT_GOSSIP_CONDITIONAL_PREFIXES"] = f"ledger/{node.zone}/"
         if self.keeps_history:
             env["GOSSIP_HISTORY_PREFIXES"] = "keys/"
         if ahead:
@@ -174,7 +179,7 @@ class World:
         self.clocks.pop(name, None)
         if ahead:
             self.wrong.add(name)
-        flags = self._make_flags(self.deployment.nodes[self.names.index(name)])
+        flags = self._make_flags(node)
         try:
             process = await self.nodes.start(name, self.hosts[name], *flags, env=env)
             await process.wait_for_log("ready")

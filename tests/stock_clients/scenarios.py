@@ -42,7 +42,7 @@ class Fleet:
         self.programs, self.services = [], []
         self.mirrors, self.watches, self.subscriptions = {}, {}, {}
         self.instances = set()
-        self.settings = {"GOSSIP_STRICT_CONDITIONS": "true"}
+        self.settings = {"GOSSIP_INITIAL_VOTERS": "a,b,c"}
         self._cluster_key = cluster_key
         self._commands = commands
         self._stack = stack

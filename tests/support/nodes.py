@@ -37,13 +37,16 @@ def config(node_id: str = "a", *join: Node, **settings: Any) -> Config:
 
 
 @asynccontextmanager
-async def cluster(count: int, **settings: Any) -> AsyncIterator[list[Node]]:
-    """Nodes n0 ... n<count-1> that have settled."""
+async def cluster(count: int, *, has_voters: bool = False, **settings: Any) -> AsyncIterator[list[Node]]:
+    """Nodes n0 ... n<count-1> that have settled. With `has_voters`, all of them vote on conditional writes."""
+    if has_voters:
+        settings["initial_voters"] = tuple(f"n{number}" for number in range(count))
     async with AsyncExitStack() as stack:
         nodes: list[Node] = []
         for number in range(count):
             nodes.append(await stack.enter_async_context(Node(config(f"n{number}", *nodes[:1], **settings))))
         await settle(*nodes)
+        await until(lambda: not has_voters or all(node.engine.conditions.rules.has_vote() for node in nodes))
         yield nodes
 
 

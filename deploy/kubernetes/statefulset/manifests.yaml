@@ -169,6 +169,9 @@ spec:
             - prefix: DEFAULT_
               configMapRef: {name: gossip-grpc-start, optional: true}
           env:
+            # In the pod template, so that a new list restarts the pods, which then take it up.
+            - name: DEFAULT_GOSSIP_INITIAL_VOTERS
+              value: "gossip-grpc-0,gossip-grpc-1,gossip-grpc-2"
             - name: POD_NAMESPACE
               valueFrom: {fieldRef: {fieldPath: metadata.namespace}}
             - name: POD_IP

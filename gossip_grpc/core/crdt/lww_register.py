@@ -213,7 +213,7 @@ def is_lost_update(received: Record, held: Record, own: Origin) -> bool:
     """
     return (
         held.origin.node_id == own.node_id
-        and held.origin >= own  # strict conditional writes have a later generation
+        and held.origin >= own  # conditional writes have a later generation
         and held.kind is _REGISTER
         and received.origin.node_id != own.node_id
         and received.content != held.content

@@ -9,7 +9,7 @@ The first row that applies is the node's `SyncStatus`:
 | `ISOLATED`    | has peers that have not left, and reaches none of them                                 |
 | `MINORITY`    | reaches at most half of the members that have not left, itself included                |
 | `CATCHING_UP` | has not synced since a partition or a stall, or has an overdue backlog (backlog.py)    |
-| `CATCHING_UP` | has just replaced a voter of `strict_conditions`, and its own vote does not count yet  |
+| `CATCHING_UP` | has just replaced a voter of conditional writes, and its own vote does not count yet   |
 | `IN_SYNC`     | otherwise; also a deliberate single node, and one whose peers have all left gracefully |
 
 A member counts as reached while it is ALIVE, since its writes then arrive, directly or through other nodes. So does,

@@ -5,12 +5,11 @@ nor have left. Every node derives it from the member list, and the role passes o
 
 - A member that joins or restarts writes its record after its first sync, so it is last in line, and displaces nobody.
 - A running member loses the role only by writing a new record, as when it leaves. It stops deciding in the same step.
-- That record follows all writes that the member has decided. So its successor has them all, once its version vector has
-  no gap below the record (conditions/handover.py).
+- A member goes to the end of the line as soon as any node *doubts* it: by an accusation of its current record, even a
+  withdrawn one.
 
-A member that is declared dead hands nothing over, and each side of a partition chooses its own. Only
-`strict_conditions` makes that safe (conditions/proposer.py). With that setting, a member also goes to the end of the
-line as soon as any node *doubts* it: by an accusation of its current record, even a withdrawn one.
+Each side of a partition may choose its own. That is safe, because the voters confirm each decision
+(conditions/proposer.py).
 """
 
 from __future__ import annotations

@@ -284,6 +284,8 @@ class Member(NamedTuple):
         incarnation: the version of this record within the node's generation, starting at 1.
         left_at: the time of a graceful leave, in Unix seconds by the node's own clock; 0 if not reported.
         bridges: the members of other sites that this node can dial, and keeps a link to (members/sites.py).
+        is_standalone: whether the node has neither seeds nor a list of voters (conditions/site_voters.py).
+        conditional_prefixes: the keys that its site decides, if the node is a voter (conditions/site_keys.py).
     """
 
     incarnation: int
@@ -295,6 +297,8 @@ class Member(NamedTuple):
     left: bool = False
     left_at: float = 0.0
     bridges: tuple[str, ...] = ()
+    is_standalone: bool = False
+    conditional_prefixes: tuple[str, ...] = ()
 
 
 class UnreachableReason(IntEnum):

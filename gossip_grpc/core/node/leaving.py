@@ -43,7 +43,7 @@ class Handover:
         record: the leave record, which is the node's last member record.
         held: the node's version vector when it began to leave.
         now: the time at which it began to leave.
-        is_retiring_voter: whether an operator retires the node from a site with strict conditions.
+        is_retiring_voter: whether an operator retires the node while it votes on conditional writes.
 
     Attributes:
         acks: the peers that hold both.

@@ -53,11 +53,10 @@ class _SeedRange(click.ParamType):  # type: ignore[type-arg]  # not generic befo
 @click.option("--sites", is_flag=True, help="Generate clusters that span sites, over slow, missing and one-way paths.")
 @click.option(
     "--workload",
-    type=click.Choice(["general", "reuse", "copies", "conditions", "strict-conditions", "declared-voters"]),
+    type=click.Choice(["general", "reuse", "copies", "conditions"]),
     help="What the schedules test. `reuse` passes addresses and disks between two clusters. "
     "`copies` waits for copies and retires nodes, with disks that lag and fail. "
-    "`conditions` makes conditional writes, `strict-conditions` does so with that setting, and `declared-voters` "
-    "with initial_voters too.  "
+    "`conditions` makes conditional writes, while voters fail and change.  "
     "[default: general, or the one that --plant needs]",
 )
 @click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes.  [default: one per CPU core]")

@@ -42,10 +42,14 @@ class NodeProcessError(Exception):
     """A node failed to start, or exited unexpectedly. The message gives the cause and the end of its log."""
 
 
+VOTERS = 3
+"""The first nodes vote on conditional writes."""
+
+
 class NodeProcess:
     """One run of `gossip-grpc node`, on free ports of the loopback interface."""
 
-    def __init__(self, node: str, cluster: str, join: Iterable[str], log: Path) -> None:
+    def __init__(self, node: str, cluster: str, join: Iterable[str], voters: Iterable[str], log: Path) -> None:
         self.node = node
         self.peer_address = ""
         self.client_address = ""
@@ -58,7 +62,7 @@ class NodeProcess:
                     *(sys.executable, "-m", "gossip_grpc", "node", "--node-id", node, "--cluster", cluster),
                     *("--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0"),
                     *("--http-listen", "127.0.0.1:0", "--log-format", "json"),
-                    *seeds,
+                    *("--initial-voters", ",".join(voters), *seeds),
                 ],
                 stdin=subprocess.DEVNULL,
                 stdout=subprocess.DEVNULL,
@@ -138,7 +142,7 @@ class NodeProcesses:
             for process in self._current.values()
             if process.node != node and process.exit_code() is None
         ]
-        process = NodeProcess(node, self.cluster, filter(None, join), log)
+        process = NodeProcess(node, self.cluster, filter(None, join), self.names[:VOTERS], log)
         self._processes.append(process)
         self._current[node] = process
         await process.wait_listening()

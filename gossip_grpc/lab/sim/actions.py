@@ -24,7 +24,6 @@ from gossip_grpc.lab.sim.schedule import (
     CLIENT_VERBS,
     CONDITION_VERBS,
     COPY_VERBS,
-    LENIENT,
     NON_VOTER,
     OPERATOR_VERBS,
     SERIES_VERBS,
@@ -270,11 +269,11 @@ class Simulation(World):
         host = self._create_host(spec, int(name.removeprefix(cluster)))
         host.seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts] or host.seeds
         first = self.list_site_hosts(host)[0]
-        host.initial_voters = first.initial_voters
+        host.initial_voters, host.conditional_prefixes = first.initial_voters, first.conditional_prefixes
         if first.spec.profile is not spec.profile:  # the site has moved
             spec, host.zone = replace(spec, profile=first.spec.profile), first.zone
         host.is_voter &= NON_VOTER not in action.args
-        host.spec = replace(spec, strict=False) if LENIENT in action.args else spec
+        host.spec = spec
         self._start_host(host)
 
     def _on_leave(self, action: Action) -> None:

@@ -18,8 +18,6 @@ from gossip_grpc.lab.sim import faults
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.checkers import check_end, check_invariants
 from gossip_grpc.lab.sim.conditions.generate import generate_conditions
-from gossip_grpc.lab.sim.conditions.generate_declared import generate_declared_voters
-from gossip_grpc.lab.sim.conditions.generate_strict import generate_strict_conditions
 from gossip_grpc.lab.sim.copies.generate import generate_copies
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
@@ -33,8 +31,6 @@ WORKLOADS: dict[str, Callable[[int], str]] = {
     "copies": generate_copies,
     "reuse": generate_reuse,
     "conditions": generate_conditions,
-    "strict-conditions": generate_strict_conditions,
-    "declared-voters": generate_declared_voters,
 }
 """The generators of schedules, by the value of `--workload`."""
 

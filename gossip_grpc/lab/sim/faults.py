@@ -879,9 +879,7 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         draining_worker_wins,
         *reuse_faults.PLANTS,
         *copy_faults.PLANTS,
-        *condition_faults.DEFAULT_PLANTS,
-        *condition_faults.STRICT_PLANTS,
-        *condition_faults.DECLARED_PLANTS,
+        *condition_faults.PLANTS,
     )
 }
 """The faults by name."""
@@ -891,9 +889,7 @@ WORKLOAD_OF = {
     for workload, plants in (
         ("reuse", reuse_faults.PLANTS),
         ("copies", copy_faults.PLANTS),
-        ("conditions", condition_faults.DEFAULT_PLANTS),
-        ("strict-conditions", condition_faults.STRICT_PLANTS),
-        ("declared-voters", condition_faults.DECLARED_PLANTS),
+        ("conditions", condition_faults.PLANTS),
     )
     for plant in plants
 }

@@ -224,7 +224,7 @@ class WorldMonitor:
         """Check the order of new writes, and that an empty node makes none before it may become ready."""
         writes = self._world.history.writes
         for write in writes[self._seen :]:
-            for origin, sequence in write.dots:  # strict conditional writes have origins of their own
+            for origin, sequence in write.dots:  # conditional writes have origins of their own
                 self._written[origin] = max(sequence, self._written.get(origin, 0))
             if write.is_acknowledged:
                 self._bounds[self._world.hosts[write.node].cluster].record_write(write)

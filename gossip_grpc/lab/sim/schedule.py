@@ -33,9 +33,6 @@ from gossip_grpc.lab.sim.sites.network import PathSpec, SiteSpec
 NON_VOTER = "non-voter"
 """An argument of a `join` whose node asks for no vote, and the option of a `site` whose nodes ask for none."""
 
-LENIENT = "lenient"
-"""The last argument of a `join` whose node runs without its cluster's `strict_conditions`."""
-
 ANY = "any"
 """In place of a node name: a live node, chosen by the seed."""
 
@@ -69,7 +66,7 @@ COPY_VERBS = ("write", "wait-for-copies", "retire")
 CONDITION_VERBS = ("update", "update-if", "create", "remove", "transfer")
 """The actions of conditions/workload.py."""
 
-OPERATOR_VERBS = ("declare", "strict", "move", "readdress", "resolve", "forget-absent")
+OPERATOR_VERBS = ("declare", "reload", "claim", "move", "readdress", "resolve", "forget-absent")
 """The actions of conditions/operator.py."""
 
 MAX_NODES = 100_000
@@ -144,7 +141,6 @@ class ClusterSpec:
         cpu: each node's share of a core; 0 for no limit. Inputs queue when a node has used it up.
         cores: the cores that all nodes share, as on one test machine; 0 if each node has its own.
         profile: in a scenario, it also sets the defaults of `interval`, `heartbeat`, `pause` and `timeout`.
-        strict: `strict_conditions`.
         declared: whether `initial_voters` lists the first nodes of each site.
     """
 
@@ -175,7 +171,6 @@ class ClusterSpec:
     profile: Profile = Profile.LAN
     named: bool = True
     seeds: bool = True
-    strict: bool = False
     declared: bool = False
 
 
@@ -224,8 +219,8 @@ class Action(NamedTuple):
     | wait-for-copies             | (node,)          | (client, number of members)                      |
     | retire                      | (node,)          | (seconds of the timeout,)                        |
     | update, create              | (node,)          | (must succeed: a bool, key, ...)                 |
-    | declare, resolve            | (node, ...)      | ()                                               |
-    | strict, move                | (node,)          | (has the setting: a bool,), or (zone,)           |
+    | declare, reload, resolve    | (node, ...)      | ()                                               |
+    | claim, move                 | (node,)          | (zone,)                                          |
     | readdress, forget-absent    | (node,)          | ()                                               |
     | agree                       | ()               | (seconds,)                                       |
     """
@@ -287,7 +282,6 @@ _CLUSTER_OPTIONS = {
     "named": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "seeds": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "links": _OptionCodec(spelling.read_switch, spelling.write_switch),
-    "strict": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "declared": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "interval": _OptionCodec(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
     "heartbeat": _OptionCodec(lambda word: spelling.read_duration(word, 0.01), spelling.write_duration),
@@ -739,7 +733,7 @@ def _read_restore(parser: _ScenarioParser) -> _Read:
 def _read_join(parser: _ScenarioParser) -> _Read:
     name = parser.take_new_node()
     seed = _read_seed(parser)
-    return (name,), (*seed, *filter(parser.accept_keyword, (NON_VOTER, LENIENT)))
+    return (name,), (*seed, *filter(parser.accept_keyword, (NON_VOTER,)))
 
 
 def _read_restart(parser: _ScenarioParser) -> _Read:
@@ -751,7 +745,7 @@ def _read_seed(parser: _ScenarioParser) -> tuple[str, ...]:
 
 
 def _format_start(action: Action) -> tuple[str, ...]:
-    return *action.nodes, *(word if word in (NON_VOTER, LENIENT) else f"via {word}" for word in action.args)
+    return *action.nodes, *(word if word == NON_VOTER else f"via {word}" for word in action.args)
 
 
 def _read_cut(parser: _ScenarioParser) -> _Read:
@@ -777,9 +771,9 @@ def _read_wait(parser: _ScenarioParser) -> _Read:
 
 
 def _read_conditional(parser: _ScenarioParser) -> _Read:
-    node, keys = parser.take_node(), [parser.take_value("a key", spelling.read_label)]
+    node, keys = parser.take_node(), [parser.take_text("a key")]
     while not (is_required := parser.accept_keyword("required")) and not parser.at_end():
-        keys.append(parser.take_value("a key", spelling.read_label))
+        keys.append(parser.take_text("a key"))
     return (node,), (is_required, *dict.fromkeys(keys))
 
 
@@ -884,12 +878,13 @@ _VERBS = {
         _node_value_reader("a timeout", spelling.read_duration), _write_valued(spelling.write_duration)
     ),
     **dict.fromkeys(CONDITION_VERBS, _ActionCodec(_read_conditional, _write_conditional)),
-    **dict.fromkeys(("declare", "resolve"), _ActionCodec(lambda parser: (parser.take_nodes(), ()), _write_nodes)),
-    **dict.fromkeys(("readdress", "forget-absent"), _ActionCodec(_read_node, _write_nodes)),
-    "strict": _ActionCodec(
-        _node_value_reader("`on` or `off`", spelling.read_switch), _write_valued(spelling.write_switch)
+    **dict.fromkeys(
+        ("declare", "reload", "resolve"), _ActionCodec(lambda parser: (parser.take_nodes(), ()), _write_nodes)
     ),
-    "move": _ActionCodec(_node_value_reader("a zone", spelling.read_label), _write_valued(str)),
+    **dict.fromkeys(("readdress", "forget-absent"), _ActionCodec(_read_node, _write_nodes)),
+    **dict.fromkeys(
+        ("claim", "move"), _ActionCodec(_node_value_reader("a zone", spelling.read_label), _write_valued(str))
+    ),
     "agree": _ActionCodec(_read_agree, _write_valued(spelling.write_duration)),
     "check": _ActionCodec(_read_nothing, _write_nodes),
 }

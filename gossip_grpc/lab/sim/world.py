@@ -18,6 +18,7 @@ from gossip_grpc.core.messages import CommitRequest, DecisionProgress, HostProbe
 from gossip_grpc.core.model.promise import Promise
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.node.addressing import list_remembered_members
+from gossip_grpc.core.replica.compatibility import mark_abstains
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
@@ -188,6 +189,7 @@ class World:
         hosts = [self._create_host(spec, number) for number in range(1, spec.nodes + 1)]
         for host in hosts if spec.declared else ():
             host.initial_voters = frozenset(other.name for other in self.list_site_hosts(host))
+            host.conditional_prefixes = (f"{host.zone}/",) if self.sites else ("",)
         formed = spec.start is StartMode.FORMED
         stores = self._preformed_stores(spec, hosts) if formed else None
         for index, host in enumerate(hosts):
@@ -197,7 +199,8 @@ class World:
         """Stores as after a restart from disk: each has all members, and the first node's preloaded writes."""
         stores = [Store(host.new_origin(0.0)) for host in hosts]
         for host, store in zip(hosts, stores, strict=True):
-            store.write(Kind.MEMBER, host.name, host.member_record()._replace(incarnation=1), 0.0)
+            member = mark_abstains(host.member_record(), is_set=not spec.declared)  # as the node will announce it
+            store.write(Kind.MEMBER, host.name, member._replace(incarnation=1), 0.0)
         records = [record for store in stores for record in store.records()]
         if spec.preload:
             self.history.preloaded[spec.name] = spec.preload

@@ -220,6 +220,10 @@ def _configure_log(_: BareNode, config: Config) -> None:
     logs.configure(config.log_format, config.log_level)
 
 
+def _set_initial_voters(node: BareNode, config: Config) -> None:
+    node.driver.step(partial(node.engine.set_initial_voters, frozenset(config.initial_voters)))
+
+
 def _set_tags(node: BareNode, config: Config) -> None:
     if not node.health().started:
         raise NotReadyError("the node has not started yet")
@@ -228,6 +232,7 @@ def _set_tags(node: BareNode, config: Config) -> None:
 
 LIVE: dict[str, Callable[[BareNode, Config], None]] = {
     "tags": _set_tags,
+    "initial_voters": _set_initial_voters,
     "log_format": _configure_log,
     "log_level": _configure_log,
 }

@@ -484,7 +484,6 @@ class BareNode:
                 hybrid_clock=config.clock == "hybrid",
                 is_voter=config.voter == "on",
                 is_wan=config.profile == "wan",
-                is_strict=config.strict_conditions == "on",
             ),
         )
 
@@ -504,7 +503,8 @@ class BareNode:
             may_be_seed=addresses.parse(config.peer_listen).port != 0,
             bootstrap_alone=config.bootstrap_alone,
             initial_voters=frozenset(config.initial_voters),
-            has_disk=bool(config.data_dir),
+            conditional_prefixes=config.decided_prefixes,
+            has_join=bool(config.join),
             check_invariants=False,  # too slow for production; the simulator checks them
             timeouts=config.peer_timeouts,
             limits=self.limits,

@@ -51,6 +51,8 @@ async def join_seeds(
     problems = "; ".join(f"{contact.address}: {contact.error}" for contact in contacts if contact.error)
     if problems and not joined:
         raise LocalError(f"no seed has accepted this node: {problems}", reason=Reason.JOIN_FAILED)
+    if joined:
+        driver.step(driver.engine.on_join_command)
     with suppress(TimeoutError):  # a large sync continues in the background
         async with asyncio.timeout(min(SYNC_WAIT, deadline - driver.now())):
             while not all(_is_alive(driver, name) for name in joined):

@@ -6,7 +6,6 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
-from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.node.addressing import list_remembered_members
 from gossip_grpc.node.peers.peer_errors import PeerErrors
@@ -106,8 +105,6 @@ class Seeds:
     def _set_seeds(self, now: float) -> None:
         resolved = [address for seed_addresses in self._resolved.values() for address in seed_addresses]
         unresolved = sum(seed not in self._resolved for seed in self._seeds)
-        hosts = (found for seed, found in self._resolved.items() if not is_srv_name(seed))
-        twins = [(min(found), max(found)) for found in hosts if sorted("[" in one for one in found) == [False, True]]
         self._addressing.set_seeds(resolved, self._remembered)
         remembered = self._remembered.values()
-        self._engine.set_seeds(resolved, now, remembered=remembered, unresolved=unresolved, twins=twins)
+        self._engine.set_seeds(resolved, now, remembered=remembered, unresolved=unresolved)

@@ -198,7 +198,7 @@ class SessionWaits:
     def _is_gone(self, origin: Origin, *, unknown: bool) -> bool:
         """Whether an origin's generation is dead, has left or was replaced. Returns `unknown` if it has no record."""
         if any(held.origin == origin for held in self._store.promise.held.records):
-            return False  # a strict write, which the next deciding member completes from the voters' disks
+            return False  # a conditional write, which the next deciding member completes from the voters' disks
         record = self._store.members().get(origin.node_id)
         if record is None:
             return unknown

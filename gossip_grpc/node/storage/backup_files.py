@@ -125,7 +125,7 @@ def _is_newer_than_log(database: Path) -> bool:
 
 
 def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
-    """Return a warning if a voter held strict writes under a prefix without having stored them; otherwise empty.
+    """Return a warning if a voter held conditional writes under a prefix without having stored them; otherwise empty.
 
     One database cannot tell whether a quorum chose them. If none did, restoring them could contradict a later write.
     """
@@ -134,11 +134,11 @@ def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
             connection.execute("BEGIN")  # the node may be running
             records = read_promise(connection, schema.read_head(connection)).held.records
     except (sqlite3.Error, ValueError) as error:  # the data is still worth restoring
-        return f"{label} may lack the last strict writes: {error}"
+        return f"{label} may lack the last conditional writes: {error}"
     if not (keys := sorted(record.slot for record in records if record.slot.startswith(prefix))):
         return ""
     return (
-        f"{label} has a vote, but no outcome, for strict writes to {', '.join(map(repr, keys))}. These writes are left "
+        f"{label} has a vote, but no outcome, for writes to {', '.join(map(repr, keys))}. These writes are left "
         "out, although they may have been acknowledged. Prefer the database of the deciding member, or check these keys"
     )
 

@@ -145,7 +145,7 @@ class Head(NamedTuple):
         running_milliseconds: the running time at the last commit (see `ClockOffsets`).
         event_horizon: after a graceful shutdown, which writes may have been events (core/crdt/event_gaps.py).
         voters_milliseconds: the running time at which the stored voters were last current (voters.py); 0 for never.
-        promise: the node's promise for `strict_conditions` (promises.py); empty without the setting.
+        promise: the node's promise as a voter (promises.py).
         held: the parts of that promise that release 0.9.0 does not know.
         holding_milliseconds: the running time of the commit if the node held records then; otherwise 0.
     """
@@ -473,6 +473,8 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
     elif kind is Kind.MEMBER:
         fields = content._asdict()
         bridges = fields.pop("bridges")  # not in `facts`: older versions fail on unknown keys there
+        first, prefixes = int(fields.pop("is_standalone")) or None, fields.pop("conditional_prefixes")  # nor these
+        second = json.dumps(prefixes).encode() if prefixes else None
         key, value, facts = slot, json.dumps(bridges) if bridges else None, json.dumps(fields)
     else:
         fields = content._asdict()
@@ -536,7 +538,12 @@ def decode_row(columns: Row, offsets: ClockOffsets, origin: Callable[[int], Orig
         slot = (key, amount, *(_addition_of(*one) for one in additions))
         content = None
     elif kind is Kind.MEMBER:
-        content = Member(**json.loads(facts), bridges=tuple(json.loads(value)) if value else ())
+        content = Member(
+            **json.loads(facts),
+            bridges=tuple(json.loads(value or "[]")),
+            is_standalone=bool(first),
+            conditional_prefixes=tuple(json.loads(second or "[]")),
+        )
     else:
         slot = (key, value)
         content = Accusation(**json.loads(facts), silence=UnreachableReason(first or 0))

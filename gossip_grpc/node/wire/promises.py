@@ -1,4 +1,4 @@
-"""Converts the requests and votes of `strict_conditions` to and from protobuf."""
+"""Converts the requests and votes of conditional writes to and from protobuf."""
 
 from __future__ import annotations
 

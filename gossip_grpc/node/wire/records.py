@@ -626,9 +626,15 @@ def _write_member(record: Record, _: _Index) -> _Written:
         "left": member.left,
         "left_at_seconds": member.left_at,
         "bridges": member.bridges,
+        "is_standalone": member.is_standalone,
+        "conditional_prefixes": member.conditional_prefixes,
     }
     tags = sum(_size_of(key) + _size_of(value) + 8 for key, value in member.tags.items())
-    return "members", 1024 + tags + sum(len(name) + 3 for name in member.bridges), fields
+    return (
+        "members",
+        1024 + tags + sum(_size_of(text) + 3 for text in member.bridges + member.conditional_prefixes),
+        fields,
+    )
 
 
 def _read_member(message: Any, origin: Origin, _: list[Origin]) -> _Read:
@@ -650,6 +656,8 @@ def _read_member(message: Any, origin: Origin, _: list[Origin]) -> _Read:
         message.left,
         message.left_at_seconds,
         tuple(message.bridges),
+        message.is_standalone,
+        tuple(message.conditional_prefixes),
     )
 
 

@@ -15,28 +15,14 @@ from gossip_grpc.process.config.node_settings import (
     PREFIX,
     SETTINGS,
     TLS_SETTINGS,
-    NodeSettings,
 )
 from gossip_grpc.process.config.rules import (
     Tags,
     format_value,
 )
 
-
-def check_initial_voters(config: NodeSettings) -> Iterable[str]:
-    """Yield warnings. None is an error, because each occurs during some rolling change of a correct site."""
-    listed, own = config.initial_voters, config.node_id
-    if not listed:
-        return
-    if config.strict_conditions != "on":
-        yield "the list has no effect without strict_conditions"
-    elif own not in listed:
-        if config.voter == "on":
-            yield f"the list lacks this node's ID, {own}. Add it on each node of the site, or set voter to off"
-    elif config.voter == "off" and config.profile != "wan":
-        yield f"the list has {own}, but voter is off, so the node loses its vote once the site has begun"
-    elif not config.data_dir:
-        yield f"the list has {own}, but without data_dir the node loses its vote in each crash"
+MAX_PREFIX_BYTES = 1_024
+"""The limit on `conditional_prefixes`, which each voter announces in its member record."""
 
 
 def complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> list[str]:
@@ -59,6 +45,11 @@ def complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> 
     problems += filter(None, (_security_problem(listener, values, source) for listener in TLS_SETTINGS))
     problems += filter(None, (_plain_port_problem(name, values, source) for name in ("http_listen", "dns_listen")))
     problems += _open_peer_port_problems(values, source)
+    if (size := len(",".join(values.get("conditional_prefixes", ())).encode())) > MAX_PREFIX_BYTES:
+        problems.append(
+            f"conditional_prefixes ({source('conditional_prefixes')}): got {size:,} bytes, expected at most "
+            f"{MAX_PREFIX_BYTES:,}; give the site's keys a common prefix"
+        )
     size = Tags.size(values.get("tags", {}))
     if size > (most := Limits().max_tags_bytes):
         problems.append(

@@ -14,7 +14,7 @@ from typing import Any
 from gossip_grpc.common import input_files, parsing
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.process.config import ineffective
-from gossip_grpc.process.config.cross_checks import check_initial_voters, complete_and_check
+from gossip_grpc.process.config.cross_checks import complete_and_check
 from gossip_grpc.process.config.node_settings import PREFIX, PROFILES, SETTINGS, ByProfile, NodeSettings, defaults
 from gossip_grpc.process.config.rules import (
     expand_home,
@@ -238,12 +238,11 @@ def load(
     _raise_problems(problems)
     config = Config(**values)
     by_profile = _find_profile_sources(config.profile, sources)
-    listed = (f"initial_voters ({sources['initial_voters']}): {text}" for text in check_initial_voters(config))
     return Loaded(
         config,
         sources | by_profile,
         ignored,
-        (*suspicious, *listed, *collected.list_ineffective(environ)),
+        (*suspicious, *collected.list_ineffective(environ)),
     )
 
 

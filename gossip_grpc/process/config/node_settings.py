@@ -434,22 +434,23 @@ class NodeSettings:
         trade_off="Any number of non-voters can fail without costing the majority, but they have none without voters.",
         flag="--voter",
     )
-    strict_conditions: Switch = _setting(  # noqa: RUF009 - it makes the field
-        "off",
-        rule=Choice(words=get_args(Switch)),
-        help="Let a majority of the site's voters confirm each conditional write. Set it on all nodes of a site.",
-        trade_off="With on, a node without a majority rejects conditional writes. With off, a partition can erase the "
-        "updates of one side.",
-        flag="--strict-conditions",
-    )
     initial_voters: tuple[str, ...] = _setting(
         (),
         rule=NameList(),
-        help="The node IDs of the site's voters. With strict_conditions, a new site begins only with all of them.",
-        trade_off="With the list, a site that has lost most disks needs `members forget --absent`. Without it, empty "
-        "nodes can take their site for new, and overwrite acknowledged writes.",
+        help="The IDs of the nodes that vote on this site's conditional writes: usually three or five. A new list "
+        "takes effect once each node in it has it.",
+        trade_off="Without a list, a cluster of several nodes rejects conditional writes.",
         default="none",
         flag="--initial-voters",
+        live=True,
+    )
+    conditional_prefixes: tuple[str, ...] = _setting(
+        (),
+        rule=PrefixList(),
+        help="The keys whose conditional writes this site's voters decide. Each key can have only one such site.",
+        trade_off="The site rejects conditional writes of other keys, and of keys that another site claims too.",
+        default="all keys; none with the profile wan",
+        flag="--conditional-prefixes",
     )
     retire_members: Switch = _setting(  # noqa: RUF009 - it makes the field
         "on",
@@ -570,6 +571,12 @@ class NodeSettings:
             acceptable_outage=self.acceptable_outage,
             reap_after=self.reap_after,
         )
+
+    @property
+    def decided_prefixes(self) -> tuple[str, ...]:
+        """`conditional_prefixes` with their default. An empty prefix stands for all keys."""
+        given = tuple(prefix.removesuffix("*") for prefix in self.conditional_prefixes)
+        return given or (() if self.profile == "wan" else ("",))
 
     @property
     def peer_timeouts(self) -> PeerTimeouts:

@@ -172,7 +172,7 @@ def _cluster(folder: Path, key: Path) -> Iterator[BlockingNode]:
     here = "127.0.0.1:0"
 
     def run(name: str, **more: Any) -> BlockingNode:
-        more |= {"peer_listen": here, "client_listen": here, "cluster_key_file": str(key)}
+        more |= {"peer_listen": here, "client_listen": here, "cluster_key_file": str(key), "initial_voters": ("A",)}
         return BlockingNode(Config(node_id=name, profile="local", **more))
 
     done = threading.Event()

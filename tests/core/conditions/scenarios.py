@@ -1,13 +1,17 @@
 """Helpers that play short scenarios of conditional writes in the simulator."""
 
+import pytest
+
 from gossip_grpc.core.conditions.changes import Change, Decision
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.writing.writes import PutEntry
+from gossip_grpc.errors import LocalError
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems, list_voter_advice
 
 A, B = Origin("a", 1), Origin("b", 1)
-STRICT = "cluster 3 strict=on"
+DECLARED = "cluster 3 declared=on"
 DISKS = "; ".join(f"at 0s disk n{number} 2ms" for number in (1, 2, 3))
 
 
@@ -71,3 +75,25 @@ def wait_until(world, condition, seconds=5.0):
 
 def creation(key):
     return Change([(key, None)], [PutEntry(key, "x")], [])
+
+
+def describe_problems(world, name):
+    host = world.hosts[name]
+    return " ".join(list_condition_problems(host.engine, host.monotonic_time(world.now)))
+
+
+def describe_advice(world, name):
+    return " ".join(list_voter_advice(world.hosts[name].engine))
+
+
+def reject(world, name):
+    """Return the error with which a node rejects a conditional write at once."""
+    with pytest.raises(LocalError) as raised:
+        decide(world, name, creation("rejected"))
+    return raised.value
+
+
+def update_now(world, name, seconds=6.0):
+    act(world, f"update {name} list")
+    world.run_until(world.now + seconds)
+    return world.conditions.outcomes[-1]

@@ -1,65 +1,43 @@
-"""The four rules for a site with `initial_voters`, and what its nodes report."""
+"""How a site begins, what counts as a voter, and how it continues after the loss of most disks."""
 
 import pytest
 
 from gossip_grpc.core.conditions.proposer import LOST_MAJORITY_EVENT
 from gossip_grpc.core.node.lifecycle import MAX_RECENT_GENERATIONS
 from gossip_grpc.core.replica.compatibility import list_earlier_generations, release_of
-from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.errors import Reason
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
-from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems, list_voter_advice
 from gossip_grpc.version import __version__
 from tests.core.conditions.scenarios import (
     DISKS,
-    STRICT,
     act,
-    creation,
-    decide,
+    describe_advice,
+    describe_problems,
     finish,
     list_voters,
     list_warnings,
     play,
+    reject,
+    update_now,
 )
 
-DECLARED = f"{STRICT} declared=on bootstrap=2s; {DISKS}; at 1s update n1 list"
+DECLARED = f"cluster 3 declared=on bootstrap=2s; {DISKS}; at 1s update n1 list"
 NAMES = ("n1", "n2", "n3")
-
-
-def describe_problems(world, name):
-    host = world.hosts[name]
-    return " ".join(list_condition_problems(host.engine, host.monotonic_time(world.now)))
-
-
-def describe_advice(world, name):
-    return " ".join(list_voter_advice(world.hosts[name].engine))
-
-
-def reject(world, name):
-    """Return the error with which a node rejects a conditional write at once."""
-    with pytest.raises(LocalError) as raised:
-        decide(world, name, creation("rejected"))
-    return raised.value
-
-
-def update_now(world, name, seconds=6.0):
-    act(world, f"update {name} list")
-    world.run_until(world.now + seconds)
-    return world.conditions.outcomes[-1]
 
 
 def wipe(time, *names):
     return "; ".join(f"at {time}s crash {name}; at {time + 1}s restart {name}" for name in names)
 
 
-# Rule 1
+# The beginning
 
 
 def test_a_site_begins_only_with_all_listed_nodes():
-    world = play(f"{STRICT} declared=on start=cold bootstrap=2s; at 0s crash n3; at 30s update n1 list", 10.0)
+    world = play("cluster 3 declared=on start=cold bootstrap=2s; at 0s crash n3; at 30s update n1 list", 10.0)
     for name in ("n1", "n2"):
         error = reject(world, name)
         assert error.reason == Reason.NO_MAJORITY
-        assert "lacks the disks of n3" in str(error)
+        assert "lack the disks of n3" in str(error)
         assert "members forget --absent" in describe_problems(world, name)
     act(world, "restart n3")
     assert finish(world, 40.0) == [ACKNOWLEDGED]
@@ -68,39 +46,13 @@ def test_a_site_begins_only_with_all_listed_nodes():
 
 def test_a_site_does_not_begin_while_the_lists_differ():
     other = "at 0s crash n3; at 0s declare n1 n3; at 0s restart n3; at 0s declare n1 n2 n3"
-    world = play(f"{STRICT} declared=on start=cold bootstrap=2s; {other}; at 10s update n2 list", 20.0)
+    world = play(f"cluster 3 declared=on start=cold bootstrap=2s; {other}; at 10s update n2 list", 20.0)
     assert world.conditions.outcomes != [ACKNOWLEDGED]
     assert {host.store.promise.voters.clock for host in world.live_hosts()} == {0}
     assert "initial_voters differs at n3" in describe_problems(world, "n1")
     act(world, "crash n3; restart n3")
     world.run_until(30.0)
     assert update_now(world, "n2") == ACKNOWLEDGED
-
-
-def test_a_worker_without_the_setting_neither_delays_the_guarantee_nor_decides():
-    lonely = f"at 3s crash n1 disk; at 3s crash n2 disk; {wipe(3, 'n3')}; at 4s join n4 via n3 lenient"
-    assert update_now(play(f"{DECLARED}; {lonely}", 30.0), "n3") == Reason.NO_MAJORITY
-
-
-def test_a_site_adopts_the_setting_and_the_list_in_one_rolling_restart():
-    restarts = (
-        f"at {5 * n}s strict n{n} on; at {5 * n}s leave n{n} disk; at {5 * n + 1}s restart n{n}" for n in (1, 2, 3)
-    )
-    calls = (f"at {time}s update n{node} list" for time, node in ((3, 1), (9, 1), (14, 2), (19, 3)))
-    world = play(f"cluster 3; {DISKS}; at 1s declare n1 n2 n3; {'; '.join((*restarts, *calls))}", 4.0)
-    assert finish(world, 25.0) == [ACKNOWLEDGED] * 4
-    assert list_voters(world) == list(NAMES)
-
-
-def test_a_node_forwards_no_call_to_a_deciding_member_that_knows_no_strict_member():
-    world = play(f"{DECLARED}; at 2s join n4 lenient", 4.0)
-    engine = world.hosts["n1"].engine
-    engine.conditions.order.select_member = lambda: "n4"
-    world.hosts["n4"].engine.conditions._knows_setting = False  # noqa: SLF001  as just after its start
-    stale = world.hosts["n4"].member_record()._replace(incarnation=99)
-    world.hosts["n4"].engine.lifecycle.announce_member(stale, world.now)
-    engine.store.merge([world.hosts["n4"].store.members()["n4"]], world.now)
-    assert "n4 does not obey strict_conditions yet" in str(reject(world, "n1"))
 
 
 def test_the_last_node_of_a_site_gives_its_voters_to_no_other_site_while_it_leaves():
@@ -114,80 +66,28 @@ def test_the_last_node_of_a_site_gives_its_voters_to_no_other_site_while_it_leav
     assert finish(world, 60.0) == [ACKNOWLEDGED] * 2
 
 
-# Rule 2
+# Disks
 
 
 def test_new_disks_are_no_quorum_even_with_all_names():
     world = play(f"{DECLARED}; {wipe(3, 'n2', 'n3')}", 20.0)
     for name in NAMES:
         assert update_now(world, name) == Reason.NO_MAJORITY
-        assert "lacks the disks of n2, n3" in describe_problems(world, name)
+        assert "lack the disks of n2, n3" in describe_problems(world, name)
 
 
 def test_the_advice_is_to_start_a_stopped_voter_before_forgetting_a_lost_one():
     world = play(f"{DECLARED}; at 3s crash n2 disk; {wipe(3, 'n3')}", 20.0)
-    advice = "lacks the disks of n2, n3. Start each node that still has its disk, which may be enough"
+    advice = "lack the disks of n2, n3. Start each node that still has its disk, which may be enough"
     assert advice in describe_problems(world, "n1")
     act(world, "restart n2")
     world.run_until(world.now + 10.0)
     assert update_now(world, "n1") == ACKNOWLEDGED
 
 
-def test_a_voter_that_drops_the_setting_keeps_voting_until_all_have_dropped_it():
-    def drop(name):
-        act(world, f"strict {name} off; crash {name} disk; restart {name}")
-        world.run_until(world.now + 5.0)
-
-    world = play(DECLARED, 3.0)
-    drop("n1")
-    drop("n2")
-    assert [update_now(world, name) for name in NAMES] == [ACKNOWLEDGED] * 3
-    act(world, "cut n1 | n2 n3")
-    world.run_until(world.now + 10.0)
-    assert update_now(world, "n1") == Reason.NO_MAJORITY
-    act(world, "heal")
-    drop("n3")
-    world.run_until(world.now + 10.0)
-    assert not any(host.engine.conditions.is_enforced or host.store.promise.voters.clock for host in world.live_hosts())
-
-
-@pytest.mark.parametrize("restarts", [False, True])
-def test_workers_without_the_setting_still_obey_once_they_have_reaped_the_voters(restarts):
-    workers = ("n4", "n5", "n6")
-    joins = "; ".join(f"at 2s join {name} lenient" for name in workers)
-    world = play(f"{DECLARED.replace('=2s', '=2s reap=20s')}; {joins}; at 10s cut n1 n2 n3 | n4 n5 n6", 60.0)
-    assert world.hosts["n4"].store.members().keys() == set(workers)
-    for name in workers if restarts else ():
-        act(world, f"crash {name} disk; restart {name}")
-        world.run_until(world.now + 5.0)
-    assert [update_now(world, name) for name in ("n4", "n1")] == [Reason.NO_MAJORITY, ACKNOWLEDGED]
-    assert release_of(world.hosts["n4"].engine.lifecycle.member) == __version__
-    act(world, "heal")
-    world.run_until(130.0)
-    assert (update_now(world, "n4"), finish(world, 140.0)[0]) == (ACKNOWLEDGED, ACKNOWLEDGED)
-
-
-def test_a_worker_without_the_setting_stops_obeying_once_the_reaped_voters_are_forgotten():
-    lost = "; ".join(f"at 10s crash {name}" for name in NAMES)
-    joins = "; ".join(f"at 2s join n{number} lenient" for number in (4, 5, 6))
-    world = play(f"{DECLARED.replace('=2s', '=2s reap=20s')}; {joins}; {lost}", 60.0)
-    assert "lacks the disks of n1, n2, n3" in str(reject(world, "n5"))
-    act(world, "forget-absent n5")
-    world.run_until(70.0)
-    assert [update_now(world, name) for name in ("n4", "n5", "n6")] == [ACKNOWLEDGED] * 3
-
-
-def test_a_site_can_drop_the_setting_while_one_voter_is_reaped():
-    drops = (
-        f"at {t}s strict {n} off; at {t}s leave {n} disk; at {t + 4}s restart {n}" for n, t in (("n1", 50), ("n2", 60))
-    )
-    world = play(f"{DECLARED.replace('=2s', '=2s reap=20s')}; at 3s crash n3; {'; '.join(drops)}", 80.0)
-    assert [update_now(world, name) for name in ("n1", "n2")] == [ACKNOWLEDGED] * 2
-
-
 @pytest.mark.parametrize("end", ["crash n2", "leave n1 disk; at 12s leave n2; at 16s restart n1"])
 def test_an_unlisted_job_without_a_disk_never_votes_and_so_cannot_stop_its_site(end):
-    site = "cluster 1 strict=on declared=on bootstrap=2s; at 0s disk n1 2ms; at 2s join n2; at 6s update n2 list"
+    site = "cluster 1 declared=on bootstrap=2s; at 0s disk n1 2ms; at 2s join n2; at 6s update n2 list"
     world = play(f"{site}; at 10s {end}; at 40s update n1 list", 9.0)
     assert list_voters(world) == ["n1"]
     assert finish(world, 50.0) == [ACKNOWLEDGED] * 2
@@ -206,12 +106,11 @@ def test_a_retiring_voter_does_not_wait_for_a_change_that_lacks_a_quorum():
     assert [host.name for host in world.live_hosts()] == ["n4"]
 
 
-# Rule 3
+# New addresses
 
 
-@pytest.mark.parametrize("cluster", [DECLARED, DECLARED.replace(" declared=on", "")], ids=["declared", "guessed"])
-def test_a_vote_survives_many_new_addresses(cluster):
-    world = play(cluster, 3.0)
+def test_a_vote_survives_many_new_addresses():
+    world = play(DECLARED, 3.0)
     act(world, "crash n1 disk; crash n2 disk; crash n3 disk; cut n1 | n2")
     for _ in range(MAX_RECENT_GENERATIONS + 3):
         act(world, "crash n1 disk; readdress n1; restart n1")
@@ -243,10 +142,10 @@ def test_a_vote_survives_a_crash_after_each_commit_at_a_new_address():
 def test_a_restored_backup_has_no_vote():
     world = play(f"{DECLARED}; at 2s snapshot n1; at 3s crash n1; at 3s crash n2 disk; at 4s restore n1", 20.0)
     assert update_now(world, "n3") == Reason.NO_MAJORITY
-    assert "lacks the disks of n1, n2" in describe_problems(world, "n1")
+    assert "lack the disks of n1, n2" in describe_problems(world, "n1")
 
 
-# Rule 4
+# Forgetting
 
 
 @pytest.mark.parametrize("called", ["n1", "n2"])
@@ -257,7 +156,7 @@ def test_forgetting_the_missing_voters_lets_the_survivor_continue(called):
     voters = world.hosts[called].store.promise.voters
     assert [name for name, _ in voters.former or voters.current] == ["n1"], "new disks may lack the survivor's writes"
     assert finish(world, 30.0) == [ACKNOWLEDGED] * 2
-    assert list_voters(world) == ["n1", "n2"]
+    assert list_voters(world) == ["n1"], "the list names n3, so it cannot give the new disk a vote yet"
     assert list_warnings(world).count(LOST_MAJORITY_EVENT) == 1
 
 
@@ -274,11 +173,11 @@ def test_forgetting_one_of_the_missing_voters_is_no_standing_excuse():
 
 
 def test_a_listed_node_that_has_never_come_can_be_forgotten():
-    start = f"{STRICT} declared=on start=cold bootstrap=2s; at 0s crash n3"
+    start = "cluster 3 declared=on start=cold bootstrap=2s; at 0s crash n3"
     world = play(f"{start}; at 10s forget-absent n2; at 11s update n1 list", 10.0)
     assert finish(world, 20.0) == [ACKNOWLEDGED]
     assert list_voters(world) == ["n1", "n2"]
-    assert "names n3, but no such voter runs" in describe_advice(world, "n1")
+    assert "once these run with the same list: n3" in describe_advice(world, "n1")
 
 
 @pytest.mark.parametrize("victim", ["n1", "n2"])
@@ -318,33 +217,3 @@ def run_commits(world, name, count, until):
 
 def count_steps(crash_after):
     return next(commits for commits in range(100) if not crash_after(commits))
-
-
-# Reports
-
-
-def test_a_site_without_the_list_is_told_which_line_to_add():
-    world = play(f"{STRICT}; at 1s update n1 list", 3.0)
-    assert 'Add `initial_voters = ["n1", "n2", "n3"]`' in describe_advice(world, "n2")
-    assert describe_problems(world, "n2") == ""
-
-
-def test_a_node_without_the_list_does_not_call_the_voters_of_a_declared_site_guessed():
-    world = play(DECLARED, 3.0)
-    world.hosts["n3"].initial_voters = frozenset()
-    act(world, "crash n3 disk; restart n3")
-    world.run_until(8.0)
-    assert describe_advice(world, "n3").startswith("This node lacks initial_voters")
-
-
-def test_a_list_that_lacks_voters_is_reported_and_is_a_problem_once_they_are_a_majority():
-    world = play(DECLARED, 3.0)
-    assert describe_advice(world, "n1") == describe_problems(world, "n1") == ""
-    act(world, "declare n1 n2 n3 n4; join n4")
-    world.run_until(8.0)
-    assert "differs at n4" in describe_advice(world, "n1")
-    assert "lacks n4" in describe_advice(world, "n1")
-    assert describe_problems(world, "n1") == ""
-    act(world, "declare n1 n2 n3 n4 n5 n6 n7; join n5; join n6; join n7")
-    world.run_until(15.0)
-    assert "lacks most voters: n4, n5, n6, n7" in describe_problems(world, "n1")

@@ -1,4 +1,4 @@
-"""With `strict_conditions`, a write is visible only once chosen, and any member completes it under the same ID."""
+"""A conditional write is visible only once chosen, and any member completes it under the same ID."""
 
 import pytest
 
@@ -10,8 +10,8 @@ from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
 from tests.core.conditions.scenarios import (
+    DECLARED,
     DISKS,
-    STRICT,
     act,
     creation,
     decide,
@@ -23,7 +23,7 @@ from tests.core.conditions.scenarios import (
 
 
 def start_site(options=""):
-    return play(f"{STRICT} {options}; {DISKS}; network latency=2ms; at 1900ms update n1 list", 2.0)
+    return play(f"{DECLARED} {options}; {DISKS}; network latency=2ms; at 1900ms update n1 list", 2.0)
 
 
 def list_holders(world, key):
@@ -101,7 +101,7 @@ def test_a_cut_off_member_reports_no_conflict():
 
 @pytest.mark.parametrize("nodes", [1, 3])
 def test_a_vote_counts_only_once_it_is_on_the_disk(nodes):
-    world = play(f"cluster {nodes} strict=on; at 0s disk n1 1ms; at 1900ms update n1 list", 2.0)
+    world = play(f"cluster {nodes} declared=on; at 0s disk n1 1ms; at 1900ms update n1 list", 2.0)
     act(world, "disk n1 500ms; disk n2 500ms; create n1 name")
     world.run_until(2.4)
     assert list_holders(world, "name") == []
@@ -126,7 +126,7 @@ def test_the_largest_values_and_the_writes_of_one_key_get_groups_of_their_own():
 
 def test_a_retiring_voter_hands_over_the_group_that_was_in_flight():
     world = play(
-        "cluster 1 strict=on; at 0s disk n1 20ms; at 1s join n2 non-voter; at 1s disk n2 1ms; "
+        "cluster 1 declared=on; at 0s disk n1 20ms; at 1s join n2 non-voter; at 1s disk n2 1ms; "
         "at 2500ms update n1 list; at 3s retire n1 5s",
         2.99,
     )
@@ -145,26 +145,26 @@ def test_a_retiring_voter_hands_over_the_group_that_was_in_flight():
 
 def test_a_fast_clock_frees_no_key_before_its_ttl_even_after_an_update():
     calls = "at 2s create n1 brief; at 2100ms skew n1 +3s; at 2200ms update n1 brief; at 3500ms create n2 brief"
-    world = play(f"{STRICT}; {calls}", 5.9)
+    world = play(f"{DECLARED}; {calls}", 5.9)
     assert world.conditions.outcomes[2] == "pending"
     assert finish(world, 6.1) == [ACKNOWLEDGED] * 3
 
 
 def test_a_key_that_a_fast_clock_has_hidden_is_not_free_when_that_clock_is_corrected():
     clock = "at 2100ms skew n1 +900ms; at 5200ms skew n1 -900ms"
-    world = play(f"{STRICT}; at 2s create n1 brief; {clock}; at 5300ms create n1 brief", 5.9)
+    world = play(f"{DECLARED}; at 2s create n1 brief; {clock}; at 5300ms create n1 brief", 5.9)
     assert world.conditions.outcomes[1] == "pending"
     assert finish(world, 6.1) == [ACKNOWLEDGED] * 2
 
 
 def test_a_key_whose_node_has_left_is_free_before_its_ttl():
-    world = play(f"{STRICT}; at 1s n3 put name 1 ttl=1m node-bound; at 2s leave n3; at 3s create n1 name", 3.1)
+    world = play(f"{DECLARED}; at 1s n3 put name 1 ttl=1m node-bound; at 2s leave n3; at 3s create n1 name", 3.1)
     assert world.conditions.outcomes == [ACKNOWLEDGED]
 
 
 def test_a_timer_that_has_stood_still_delays_a_call_only_by_the_tolerated_skew():
     world = play(
-        "cluster 1 strict=on; at 4s create n1 expiring; at 5s skew n1 +1799s; at 5100ms create n1 expiring",
+        "cluster 1 declared=on; at 4s create n1 expiring; at 5s skew n1 +1799s; at 5100ms create n1 expiring",
         5.0 + MAX_CLOCK_SKEW,
     )
     act(world, "create n1 expiring")
@@ -199,7 +199,7 @@ def test_a_key_is_kept_for_the_loser_but_only_briefly_and_then_not_for_a_while()
 
 def test_a_strict_write_counts_as_the_deciding_members_own():
     split = "at 4s cut n1 | n2; at 4s n2 put list plain; at 4100ms update n1 list; at 5s heal"
-    world = play(f"cluster 1 strict=on; at 1s join n2 non-voter; {split}", 4.5)
+    world = play(f"cluster 1 declared=on; at 1s join n2 non-voter; {split}", 4.5)
     assert world.hosts["n1"].engine.confirmations.count_only_at_node(world.now).writes == 1
     world.run_until(15.0)
     assert world.hosts["n1"].engine.confirmations.count_only_at_node(world.now).writes == 0

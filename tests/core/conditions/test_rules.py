@@ -37,7 +37,8 @@ class Script(Duel):
         """Let a member decide that reaches only these nodes, and whose proposals reach only the holders."""
         self.believers, self.reached = {name}, {name, *reached.split()}
         self.holders = self.reached if holders is None else holders.split()
-        self.wanted = wanted.split() or self.wanted
+        if wanted:
+            self.declare_voters(wanted.split())
         for host in self.world.live_hosts():
             host.engine.quorum.revision += 1
             host.engine.tick(self.world.now)

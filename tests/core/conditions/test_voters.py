@@ -1,4 +1,4 @@
-"""The ranges and the voters of `strict_conditions`."""
+"""The ranges that voters grant, and changes of the voters."""
 
 from itertools import permutations
 
@@ -13,15 +13,15 @@ from gossip_grpc.core.model.promise import Promise, SiteVoters, VoteRequest
 from gossip_grpc.errors import Reason
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
 from gossip_grpc.lab.sim.schedule import parse
-from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems
 from tests.core.conditions.scenarios import (
+    DECLARED,
     DISKS,
-    STRICT,
     A,
     B,
     act,
     creation,
     decide,
+    describe_problems,
     finish,
     list_voters,
     list_warnings,
@@ -29,6 +29,12 @@ from tests.core.conditions.scenarios import (
     wait_for_change_of_voters,
     wait_until,
 )
+
+
+def grow(time, voters, added):
+    """The actions with which an operator lists these voters and starts the added ones."""
+    joins = (f"at {time}s join {name} via {voters.split()[0]}" for name in added.split())
+    return "; ".join([f"at {time}s declare {voters} {added}", f"at {time}s reload {voters}", *joins])
 
 
 @pytest.mark.parametrize(
@@ -41,25 +47,25 @@ def test_a_voter_extends_its_holder_and_grants_others_only_later_ranges(sender, 
 
 def test_a_cut_off_member_confirms_nothing_and_then_rejects_calls():
     calls = "at 1900ms update n1 list; at 2100ms update n1 list; at 10s update n2 list; at 11s update n1 list"
-    world = play(f"{STRICT}; at 2s cut n1 | n2 n3; {calls}; at 12s heal", 3.0)
+    world = play(f"{DECLARED}; at 2s cut n1 | n2 n3; {calls}; at 12s heal", 3.0)
     assert finish(world, 20.0) == [ACKNOWLEDGED, Reason.OUTCOME_UNKNOWN, ACKNOWLEDGED, Reason.NO_MAJORITY]
 
 
 def test_a_late_write_is_refused_by_the_voters_of_a_successor():
     late = "; ".join(f"at 2s link n1 > {name} latency=4400ms" for name in ("n2", "n3"))
     calls = "at 1900ms update n1 list; at 2001ms create n1 name; at 5s create n2 name"
-    world = play(f"{STRICT} heartbeat=300ms pause=400ms; {late}; {calls}; at 8s heal", 3.0)
+    world = play(f"{DECLARED} heartbeat=300ms pause=400ms; {late}; {calls}; at 8s heal", 3.0)
     assert finish(world, 20.0) == [ACKNOWLEDGED, Reason.OUTCOME_UNKNOWN, ACKNOWLEDGED]
 
 
 def test_a_successor_outbids_the_range_of_a_member_whose_clock_is_ahead():
-    world = play(f"{STRICT}; at 1s skew n1 +8s; at 2s update n1 list; at 2100ms crash n1; at 3s update n2 list", 3.0)
+    world = play(f"{DECLARED}; at 1s skew n1 +8s; at 2s update n1 list; at 2100ms crash n1; at 3s update n2 list", 3.0)
     assert finish(world, 6.0) == [ACKNOWLEDGED] * 2
 
 
 def test_concurrent_writes_share_their_requests_and_a_busy_member_needs_one_round_trip():
     burst = "; ".join(f"at 2s create n1 name{number}" for number in range(200))
-    world = play(f"{STRICT}; network latency=10ms; at 1500ms update n1 list; {burst}; at 2200ms update n1 list", 1.99)
+    world = play(f"{DECLARED}; network latency=10ms; at 1500ms update n1 list; {burst}; at 2200ms update n1 list", 1.99)
     before = world.hosts["n2"].engine.stats.pushes_received
     world.run_until(2.221)
     assert world.conditions.outcomes == [ACKNOWLEDGED] * 202
@@ -67,7 +73,7 @@ def test_concurrent_writes_share_their_requests_and_a_busy_member_needs_one_roun
 
 
 def test_a_member_keeps_its_range_between_writes_and_then_falls_silent():
-    world = play(f"{STRICT}; {DISKS}; network latency=10ms; at 2s update n1 list", 20.0)
+    world = play(f"{DECLARED}; {DISKS}; network latency=10ms; at 2s update n1 list", 20.0)
     assert decide(world, "n1", creation("soon")).records
     world.run_until(20.0 + KEEP_SECONDS + 1)
     promise = world.hosts["n2"].store.promise
@@ -78,7 +84,7 @@ def test_a_member_keeps_its_range_between_writes_and_then_falls_silent():
 
 def test_calls_wait_while_too_many_writes_are_unconfirmed(monkeypatch):
     monkeypatch.setattr("gossip_grpc.core.conditions.decider.MAX_WAITING_CALLS", 1)
-    world = play(f"{STRICT}; at 1900ms update n1 list", 2.0)
+    world = play(f"{DECLARED}; at 1900ms update n1 list", 2.0)
     deletion, queued = decide(world, "n1", Change([], [], ["absent"])), decide(world, "n1", creation("queued"))
     assert (deletion.records, deletion.outcome, queued.obstacle) == ([], Outcome.PENDING, None)
     assert "waiting for the voters" in str(decide(world, "n1", creation("key")).obstacle)
@@ -87,9 +93,9 @@ def test_calls_wait_while_too_many_writes_are_unconfirmed(monkeypatch):
 
 
 def test_the_voters_grow_and_shrink_down_to_one_as_they_retire():
-    joins = "at 1s update n1 list; at 2s join n4; at 2s join n5"
+    joins = "at 1s update n1 list; at 2s declare n1 n2 n3 n4 n5; at 2s reload n1 n2 n3; at 2s join n4; at 2s join n5"
     leaves = "at 6s leave n4; at 6s leave n5; at 10s retire n3 5s; at 14s retire n2 5s; at 18s update n1 list"
-    world = play(f"{STRICT}; {joins}; {leaves}", 5.0)
+    world = play(f"{DECLARED}; {joins}; {leaves}", 5.0)
     assert list_voters(world) == ["n1", "n2", "n3", "n4", "n5"]
     world.run_until(13.0)
     assert list_voters(world) == ["n1", "n2"]
@@ -97,21 +103,16 @@ def test_the_voters_grow_and_shrink_down_to_one_as_they_retire():
     assert list_voters(world) == ["n1"]
 
 
-@pytest.mark.parametrize(("nodes", "kept"), [(4, 3), (5, 5)])
-def test_a_voter_that_has_left_keeps_its_vote_only_if_the_majority_stays_the_same(nodes, kept):
-    world = play(f"cluster {nodes} strict=on; at 1s update n1 list; at 2s leave n4 disk; at 4s crash n2", 3.9)
-    assert len(list_voters(world)) == kept
-    world.run_until(12.0)
-    assert world.hosts["n1"].engine.conditions.rules.list_missing_voters() == []
-
-
 def test_a_node_names_the_voters_whose_absence_blocks_its_writes():
-    world = play("cluster 5 strict=on; at 1s update n1 list; at 2s crash n2; at 2s crash n3; at 2s leave n4", 12.0)
+    world = play("cluster 5 declared=on; at 1s update n1 list; at 2s crash n2; at 2s crash n3; at 2s leave n4", 12.0)
     assert world.hosts["n1"].engine.conditions.rules.list_missing_voters() == ["n2", "n3", "n4"]
 
 
 def test_the_former_voters_count_until_the_new_ones_have_the_data():
-    world = play("cluster 1 strict=on; at 4s update n1 list; at 5s join n2; at 5s join n3", 5.0)
+    world = play(
+        f"cluster 1 declared=on; at 4s update n1 list; {grow(5, 'n1', 'n2 n3')}",
+        5.0,
+    )
     first = world.hosts["n1"]
     wait_for_change_of_voters(world, "n1")
     for name in ("n2", "n3"):
@@ -125,9 +126,12 @@ def test_the_former_voters_count_until_the_new_ones_have_the_data():
 
 
 def test_a_successor_completes_a_change_of_the_voters():
-    world = play(f"{STRICT}; at 1s update n1 list; at 2s join n4; at 12s update n2 list", 2.0)
+    world = play(
+        f"{DECLARED}; at 1s update n1 list; {grow(2, 'n1 n2 n3', 'n4')}; at 12s update n2 list",
+        2.0,
+    )
     wait_for_change_of_voters(world, "n2")
-    world.apply(parse(f"{STRICT}\nat 0s crash n1").actions[0])
+    world.apply(parse(f"{DECLARED}\nat 0s crash n1").actions[0])
     assert finish(world, 13.0) == [ACKNOWLEDGED] * 2
     assert "n4" in list_voters(world, "n2")
 
@@ -135,19 +139,12 @@ def test_a_successor_completes_a_change_of_the_voters():
 def test_a_voter_that_has_lost_its_data_does_not_complete_a_majority():
     loss = "at 3s crash n1 disk; at 3s crash n2; at 3s heal; at 3s restart n2 via n3; at 15s restart n1"
     calls = "at 2100ms update n1 list; at 9s update n3 list; at 19s update n3 list"
-    world = play(f"{STRICT}; {DISKS}; at 2s cut n3 | n1 n2; {loss}; {calls}", 3.0)
+    world = play(f"{DECLARED}; {DISKS}; at 2s cut n3 | n1 n2; {loss}; {calls}", 3.0)
     assert finish(world, 22.0) == [ACKNOWLEDGED, Reason.NO_MAJORITY, ACKNOWLEDGED]
 
 
-def test_a_site_recovers_with_a_warning_when_most_voters_return_without_their_data():
-    loss = "; ".join(f"at 2s crash {name}; at 3s restart {name} via n3" for name in ("n1", "n2"))
-    world = play(f"{STRICT}; at 1s update n1 list; {loss}; at 8s update n1 list", 3.0)
-    assert finish(world, 10.0) == [ACKNOWLEDGED] * 2
-    assert LOST_MAJORITY_EVENT in list_warnings(world)
-
-
 def test_the_last_survivor_decides_again_once_the_others_are_forgotten():
-    world = play(f"{STRICT}; at 2s crash n2; at 2s crash n3; at 20s update n1 list; at 22s update n1 list", 21.0)
+    world = play(f"{DECLARED}; at 2s crash n2; at 2s crash n3; at 20s update n1 list; at 22s update n1 list", 21.0)
     for name in ("n2", "n3"):
         world.hosts["n1"].engine.forget_member(name, world.now)
     assert finish(world, 24.0) == [Reason.NO_MAJORITY, ACKNOWLEDGED]
@@ -155,58 +152,19 @@ def test_the_last_survivor_decides_again_once_the_others_are_forgotten():
 
 def test_a_whole_site_restarts_from_its_disks():
     restarts = "; ".join(f"at 2s crash n{number} disk; at 3s restart n{number}" for number in (1, 2, 3))
-    world = play(f"{STRICT}; {DISKS}; at 1s update n1 list; {restarts}; at 6s update n3 list", 3.0)
+    world = play(f"{DECLARED}; {DISKS}; at 1s update n1 list; {restarts}; at 6s update n3 list", 3.0)
     assert finish(world, 9.0) == [ACKNOWLEDGED] * 2
     assert LOST_MAJORITY_EVENT not in list_warnings(world)
 
 
-@pytest.mark.parametrize(("start", "cause"), [(2, "is waiting for n4"), (5, "most of its seeds are missing")])
-def test_new_nodes_that_are_cut_off_from_their_seeds_appoint_no_voters(start, cause):
-    joins = f"at 2s cut n4 n5 | n1 n2 n3; at 2s join n4; at {start}s join n5 via n4"
-    calls = "at 1s update n1 list; at 8s update n5 list; at 14s heal; at 22s update n5 list"
-    world = play(f"{STRICT} bootstrap=1s; {joins}; {calls}", 3.0)
-    world.run_until(start + 2.8)
-    member = world.hosts["n5"].engine.conditions.order.select_member()
-    decision, conditions = decide(world, member, creation("name")), world.hosts[member].engine.conditions
-    assert cause in str(decision.obstacle or conditions.explain_wait(decision, world.now))
-    conditions.groups.remove_call(decision)
-    assert finish(world, 25.0) == [ACKNOWLEDGED, Reason.NO_MAJORITY, ACKNOWLEDGED]
-
-
-def test_the_setting_takes_effect_with_the_last_voter_and_ends_with_it():
-    world = play("cluster 3; at 1s update n1 list; at 30s update n1 list", 2.0)
-
-    def restart(name, cluster):
-        host = world.hosts[name]
-        world.apply(parse(f"cluster 3\nat 0s leave {name}").actions[0])
-        world.run_until(world.now + 1)
-        host.spec = parse(cluster).clusters[0]
-        world.apply(parse(f"cluster 3\nat 0s restart {name}").actions[0])
-        world.run_until(world.now + 2)
-        return host.engine.conditions
-
-    conditions = restart("n1", STRICT)
-    assert (conditions.is_enforced, conditions.rules.list_lenient_members()) == (False, ["n2", "n3"])
-    restart("n2", STRICT), restart("n3", STRICT)
-    assert (conditions.is_enforced, conditions.rules.list_lenient_members()) == (True, [])
-    assert list_voters(world) == ["n1", "n2", "n3"]
-    restart("n2", "cluster 3"), restart("n3", "cluster 3")
-    assert list_voters(world) == ["n1"]
-    assert finish(world, 32.0) == [ACKNOWLEDGED] * 2
-
-
 def test_each_site_has_its_own_voters_and_an_offline_branch_keeps_deciding():
     sites = "site office n1 n2 n3; site shop n4 non-voter; path shop > office latency=20ms"
-    calls = "at 20s update n2 office; at 60s update n4 shop; at 60s update n3 office"
-    world = play(f"cluster 4 strict=on profile=wan; {sites}; at 30s down shop office; {calls}; end 2m", 62.0)
+    calls = "at 20s update n2 office/k; at 60s update n4 shop/k; at 60s update n3 office/k"
+    world = play(f"cluster 4 declared=on profile=wan; {sites}; at 30s down shop office; {calls}; end 2m", 62.0)
     assert world.conditions.outcomes == [ACKNOWLEDGED] * 3
     assert (list_voters(world), list_voters(world, "n4")) == (["n1", "n2", "n3"], ["n4"])
     request = VoteRequest(2**60, 2**60, SiteVoters())
     assert world.hosts["n1"].engine.conditions.vote(world.hosts["n4"].store.origin, request, world.now) is None
-
-
-def describe_problems(world, name):
-    return " ".join(list_condition_problems(world.hosts[name].engine, world.now))
 
 
 @pytest.mark.parametrize("order", list(permutations(["n1", "n2", "n3"])), ids=" ".join)
@@ -214,76 +172,53 @@ def test_stopped_voters_keep_their_votes_so_that_one_is_no_majority_and_any_two_
     first, second, last = order
     stops = f"at 2s leave {first} disk; at 3s leave {second} disk; at 16s leave {last} disk"
     calls = f"at 1s update n1 list; at 15s update {last} list; at 32s update {first} list"
-    world = play(f"{STRICT} reap=5s; {stops}; at 17s restart {first}; at 17s restart {second}; {calls}", 4.0)
+    world = play(f"{DECLARED} reap=5s; {stops}; at 17s restart {first}; at 17s restart {second}; {calls}", 4.0)
     assert [host.name for host in world.live_hosts()] == [last], "a stop waits for nothing"
     assert "members forget" in describe_problems(world, last)
     assert finish(world, 38.0) == [ACKNOWLEDGED, Reason.NO_MAJORITY, ACKNOWLEDGED]
 
 
-@pytest.mark.parametrize("setting", ["", "lenient"])
-def test_a_non_voter_learns_and_obeys_the_voters_even_after_it_has_reaped_them(setting):
-    joins = f"at 1s join n4 non-voter {setting}; at 2s join n5; at 30s cut n4 | n1 n2 n3 n5"
+def test_an_unlisted_node_learns_and_obeys_the_voters_even_after_it_has_reaped_them():
+    joins = "at 1s join n4; at 30s cut n4 | n1 n2 n3"
     calls = "at 3s update n4 list; at 80s update n4 list; at 86s heal"
-    world = play(f"{STRICT} reap=10s; {joins}; {calls}; end 3m", 29.0)
-    assert list_voters(world, "n4") == ["n1", "n2", "n3", "n5"]
+    world = play(f"{DECLARED} reap=10s; {joins}; {calls}; end 3m", 29.0)
+    assert list_voters(world, "n4") == ["n1", "n2", "n3"]
     assert describe_problems(world, "n1") == ""
     world.run_until(80.0)
     assert list(world.hosts["n4"].store.members()) == ["n4"]
-    assert "does not reach n1, n2, n3, n5" in describe_problems(world, "n4")
+    assert "lack the disks of n1, n2, n3" in describe_problems(world, "n4")
     assert finish(world, 100.0) == [ACKNOWLEDGED, Reason.NO_MAJORITY]
 
 
-@pytest.mark.parametrize("cluster", ["cluster 3", STRICT])
-def test_a_node_that_has_never_synced_decides_nothing_after_a_put_and_a_restart(cluster):
+def test_a_node_that_has_never_synced_decides_nothing_after_a_put_and_a_restart():
     alone = "at 1s cut n4 | n1 n2 n3; at 1s join n4; at 4s n4 put own 1; at 5s crash n4 disk; at 5s restart n4"
-    world = play(f"{cluster} bootstrap=1s; {alone}; at 9s create n4 name; at 10s heal; at 20s create n4 name", 9.5)
+    world = play(f"{DECLARED} bootstrap=1s; {alone}; at 9s create n4 name; at 10s heal; at 20s create n4 name", 9.5)
     assert "without `--join`" in describe_problems(world, "n4")
     assert finish(world, 25.0) == [Reason.NOT_READY, ACKNOWLEDGED]
 
 
-def test_founders_that_miss_their_seeds_appoint_no_voters_after_a_restart_either():
-    joins = "at 2s cut n4 n5 | n1 n2 n3; at 2s join n4; at 5s join n5 via n4; at 8s crash n4 disk; at 8s restart n4"
-    world = play(f"{STRICT} bootstrap=1s; {joins}; at 12s update n5 list", 18.0)
-    assert world.conditions.outcomes == [Reason.NO_MAJORITY]
-    assert "most of its seeds are missing" in describe_problems(world, "n4")
-
-
 def test_a_restored_node_that_has_reaped_its_site_does_not_appoint_itself():
     restore = "at 2s snapshot n3; at 3s crash n3; at 3s cut n3 | n1 n2; at 3s restore n3"
-    world = play(f"{STRICT} reap=10s bootstrap=1s; {restore}; at 50s update n3 list", 56.0)
+    world = play(f"{DECLARED} reap=10s bootstrap=1s; {restore}; at 50s update n3 list", 56.0)
     assert list(world.hosts["n3"].store.members()) == ["n3"]
     assert (world.conditions.outcomes, list_voters(world, "n3")) == ([Reason.NO_MAJORITY], [])
-
-
-def test_a_node_whose_backup_predates_its_peers_does_not_appoint_itself():
-    growth = "at 4s n1 put key 1; at 5s snapshot n1; at 6s join n2; at 6s join n3; at 9s crash n1; at 9s cut n1 | n2 n3"
-    world = play(f"cluster 1 strict=on bootstrap=1s; {growth}; at 20s update n2 list; at 21s update n1 list", 10.0)
-    world.hosts["n1"].seeds = [world.hosts["n2"].address]
-    act(world, "restore n1")
-    world.run_until(27.0)
-    assert "remove them from `--join`" in describe_problems(world, "n1")
-    act(world, "heal")
-    assert finish(world, 40.0) == [ACKNOWLEDGED, Reason.NO_MAJORITY]
 
 
 def test_a_restored_node_needs_the_voters_that_had_stopped_before_its_backup_until_they_are_forgotten():
     backup = "at 2s leave n2 disk; at 4s leave n3 disk; at 8s snapshot n1; at 9s crash n1; at 10s restore n1"
     calls = "at 25s update n1 list; at 32s update n1 list"
-    world = play(f"{STRICT}; {backup}; at 21s join n4 via n1 non-voter; {calls}", 31.0)
-    assert "does not reach n2, n3" in describe_problems(world, "n1")
+    world = play(f"{DECLARED}; {backup}; at 21s join n4 via n1 non-voter; {calls}", 31.0)
+    assert "lack the disks of n2, n3" in describe_problems(world, "n1")
     for name in ("n2", "n3"):
         world.hosts["n1"].engine.forget_member(name, world.now)
     assert finish(world, 38.0) == [Reason.NO_MAJORITY, ACKNOWLEDGED]
 
 
-def test_a_seed_that_has_appointed_itself_does_not_replace_the_voters_of_its_cluster():
-    world = play(f"{STRICT}; at 2s crash n3; at 2s cut n3 | n1 n2; at 3s restart n3 via n3; at 9s update n1 list", 10.0)
-    assert list_voters(world, "n3") == ["n3"]
-    assert world.hosts["n3"].store.promise.voters < world.hosts["n1"].store.promise.voters
-
-
 def test_a_replacement_is_in_sync_only_once_the_next_voter_may_fail():
-    world = play(f"{STRICT}; {DISKS}; at 2s crash n1; at 8s join n4 via n2; at 18s update n4 list", 8.0)
+    world = play(
+        f"{DECLARED}; {DISKS}; at 2s crash n1; {grow(8, 'n2 n3', 'n4')}; at 18s update n4 list",
+        8.0,
+    )
     new = world.hosts["n4"].engine
     wait_until(world, lambda: new.ready)
     assert not new.conditions.rules.has_vote()
@@ -294,58 +229,36 @@ def test_a_replacement_is_in_sync_only_once_the_next_voter_may_fail():
 
 
 def test_a_replacement_comes_in_sync_although_its_site_has_no_quorum():
-    world = play(f"{STRICT}; at 2s leave n1 disk; at 3s leave n2 disk; at 4s join n4 via n3", 5.0 + MAX_VOTE_WAIT)
+    world = play(
+        f"{DECLARED}; at 2s leave n1 disk; at 3s leave n2 disk; {grow(4, 'n3', 'n4')}",
+        5.0 + MAX_VOTE_WAIT,
+    )
     assert world.hosts["n4"].engine.sync_state.is_in_sync
     assert not world.hosts["n4"].engine.conditions.rules.has_vote()
-    assert "does not reach n1, n2" in describe_problems(world, "n4")
+    assert "lack the disks of n1, n2" in describe_problems(world, "n4")
 
 
 def test_a_vote_does_not_count_while_most_voters_are_stopped():
-    world = play(f"{STRICT}; at 2s leave n1 disk; at 6s leave n2 disk", 15.0)
+    world = play(f"{DECLARED}; at 2s leave n1 disk; at 6s leave n2 disk", 15.0)
     assert not world.hosts["n3"].engine.conditions.rules.has_vote()
 
 
 def test_a_voter_without_a_disk_gives_up_its_vote_when_it_exits():
     world = play(
-        "cluster 1 strict=on; at 4s update n1 list; at 5s join n2; at 9s leave n2; at 14s update n1 list", 14.0
+        f"cluster 1 declared=on; at 4s update n1 list; {grow(5, 'n1', 'n2')}; at 9s leave n2; at 14s update n1 list",
+        14.0,
     )
     assert finish(world, 20.0) == [ACKNOWLEDGED] * 2
     assert list_voters(world) == ["n1"]
 
 
-def test_without_the_setting_a_vote_counts_once_the_cluster_has_committed_it():
+def test_without_a_list_a_vote_counts_once_the_cluster_has_committed_it():
     world = play("cluster 2; at 1s join n3; at 1s join n4 non-voter", 5.0)
     assert [world.hosts[name].engine.conditions.rules.has_vote() for name in ("n3", "n4")] == [True, False]
 
 
-def test_a_candidate_that_cannot_vote_does_not_cost_the_deciding_member_its_role():
-    world = play(f"{STRICT}; at 1s cut n1 | n4; at 1s join n4 via n2; at 9s update n1 list", 8.0)
-    assert describe_problems(world, "n1") == ""
-    assert finish(world, 10.0) == [ACKNOWLEDGED]
-    assert world.hosts["n1"].engine.conditions.order.select_member() == "n1"
-
-
-def test_a_non_voter_that_never_learned_the_voters_still_obeys_them_after_reaping(monkeypatch):
-    monkeypatch.setattr("gossip_grpc.core.conditions.decider.MAX_OFFERS", 0)
-    exile = "at 1s join n4 non-voter lenient; at 3s cut n4 | n1 n2 n3; at 50s update n4 list"
-    world = play(f"{STRICT} reap=10s; {exile}", 51.0)
-    assert (list(world.hosts["n4"].store.members()), world.conditions.outcomes) == (["n4"], [Reason.NO_MAJORITY])
-
-
-def test_workers_without_the_setting_do_not_outnumber_the_voters_that_they_have_reaped():
-    joins = "; ".join(f"at 1s join n{number} non-voter lenient" for number in (4, 5, 6))
-    world = play(f"{STRICT} reap=10s; {joins}; at 4s cut n1 n2 n3 | n4 n5 n6; at 50s update n4 list", 56.0)
-    assert ("n1" in world.hosts["n4"].store.members(), world.conditions.outcomes) == (False, [Reason.NO_MAJORITY])
-
-
-def test_a_voter_without_the_setting_obeys_the_others_and_is_reported():
-    world = play(f"{STRICT}; at 1s join n4 lenient", 4.0)
-    assert world.hosts["n4"].engine.conditions.is_enforced
-    assert describe_problems(world, "n1").endswith("without it: n4.")
-
-
 def test_a_node_that_moves_to_another_site_takes_no_voters_there_or_back():
-    sites = "cluster 5 strict=on profile=wan; site a n1 n2; site b n3 n4 n5; path a b latency=20ms"
+    sites = "cluster 5 declared=on profile=wan; site a n1 n2; site b n3 n4 n5; path a b latency=20ms"
     world = play(f"{sites}; at 5s crash n4; at 6s restart n4; at 15s crash n5 disk", 16.0)
     first, other, moved = (world.hosts[name] for name in ("n1", "n3", "n5"))
     assert moved.store.promise.voters > first.store.promise.voters
@@ -353,84 +266,19 @@ def test_a_node_that_moves_to_another_site_takes_no_voters_there_or_back():
     moved.zone = "a"
     act(world, "restart n5")
     world.run_until(35.0)
-    assert (list_voters(world), list_voters(world, "n3")) == (["n1", "n2", "n5"], ["n3", "n4"])
+    assert (list_voters(world), list_voters(world, "n3")) == (["n1", "n2"], ["n3", "n4"])
     assert LOST_MAJORITY_EVENT not in list_warnings(world)
-
-
-@pytest.mark.parametrize(
-    ("resolved", "remembered", "outcome"),
-    [
-        pytest.param(["n1"], [], Reason.NO_MAJORITY, id="the names of two seeds do not resolve"),
-        pytest.param(["n1", "n2", "n3"], ["n4", "n5"], Reason.NO_MAJORITY, id="the disk names two new workers"),
-        pytest.param(["n1", "n4"], [], ACKNOWLEDGED, id="two of three seeds respond"),
-    ],
-)
-def test_an_empty_node_appoints_voters_only_with_most_of_its_three_configured_seeds(resolved, remembered, outcome):
-    outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
-    workers = "at 5s join n4 via n1 non-voter; at 5s join n5 via n1 non-voter"
-    world = play(f"{STRICT} bootstrap=1s; {outage}; {workers}; at 10s create n1 name", 8.0)
-    seeds, members = ([world.hosts[name].address for name in names] for names in (resolved, remembered))
-    world.hosts["n1"].engine.set_seeds(seeds, world.now, remembered=members, unresolved=3 - len(seeds))
-    world.run_until(16.0)
-    assert world.conditions.outcomes == [outcome]
-
-
-@pytest.mark.parametrize(
-    ("seeds", "outcome"),
-    [
-        (["alias", "n2"], Reason.NO_MAJORITY),
-        (["alias", "ipv6", "n2", "n3"], Reason.NO_MAJORITY),
-        (["alias", "n2", "n4"], ACKNOWLEDGED),
-    ],
-)
-def test_an_empty_node_does_not_take_its_own_response_for_that_of_another_seed(seeds, outcome):
-    outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
-    world = play(f"{STRICT} bootstrap=1s; {outage}; at 4s join n4 via n1 non-voter; at 30s create n1 name", 6.0)
-    addresses = [world.hosts[name].address if name in world.hosts else f"{name}:1" for name in seeds]
-    world.exchanges.at_address |= dict.fromkeys(["alias:1", "ipv6:1"], world.hosts["n1"])
-    for now in (11.0, 16.0, 21.0, 26.0, 36.0):  # the driver sets the seeds regularly, which clears the aliases
-        world.hosts["n1"].engine.set_seeds(addresses, world.now)
-        world.run_until(now)
-    assert world.conditions.outcomes == [outcome]
 
 
 def test_an_empty_node_does_not_appoint_itself_when_its_seeds_return():
     outage = "at 1s create n2 name; at 2s crash n1; at 2s crash n2 disk; at 2s crash n3 disk; at 3s restart n1"
     calls = "; ".join(f"at {milliseconds}ms create n1 name" for milliseconds in range(12_000, 12_050, 5))
     back = "at 7s join n4 via n1 non-voter; at 12s restart n2; at 12s restart n3"
-    world = play(f"{STRICT} bootstrap=2s; network latency=5ms; {outage}; {calls}; {back}", 12.0)
+    world = play(f"{DECLARED} bootstrap=2s; network latency=5ms; {outage}; {calls}; {back}", 12.0)
     assert finish(world, 25.0).count(ACKNOWLEDGED) == 1
-
-
-def test_an_empty_node_does_not_count_a_seed_that_responds_and_crashes_before_a_sync():
-    outage = "at 1s crash n1; at 1s crash n3 disk; at 2s restart n1"
-    world = play(f"{STRICT} bootstrap=2s; network latency=5ms; {outage}; at 12s create n1 name", 2.012)
-    act(world, "crash n2 disk")
-    world.run_until(7.0)
-    act(world, "join n4 via n1 non-voter")
-    world.run_until(18.0)
-    assert sorted(world.hosts["n1"].store.members()) == ["n1", "n4"]
-    assert world.conditions.outcomes == [Reason.NO_MAJORITY]
-
-
-@pytest.mark.parametrize("setting", ["", "lenient"])
-def test_a_voter_that_restarts_empty_does_not_take_a_new_worker_for_its_cluster(setting):
-    outage = "at 1s crash n1; at 1s crash n2 disk; at 1s crash n3 disk; at 2s restart n1"
-    again = f"at 6s join n4 via n1 non-voter {setting}; at 10s crash n1; at 10s restart n1"
-    world = play(f"{STRICT} bootstrap=3s; {outage}; {again}; at 20s create n1 name", 26.0)
-    assert world.hosts["n1"].engine.lifecycle.joining.has_joined_cluster
-    assert world.conditions.outcomes == [Reason.NO_MAJORITY]
-
-
-def test_a_new_branch_needs_only_one_of_its_seeds_at_the_office():
-    sites = "site office n1 n2 n3; site shop n4 non-voter via n1 n2 n3; path shop > office latency=20ms"
-    outage = "at 1s crash n2; at 1s crash n3; at 2s join n4 non-voter"
-    world = play(f"{STRICT} profile=wan; {sites}; {outage}; at 30s create n4 name", 36.0)
-    assert world.hosts["n4"].engine.conditions.rules.guess.lacks_most_seeds()
-    assert world.conditions.outcomes == [ACKNOWLEDGED]
 
 
 def test_a_retiring_voter_that_is_not_needed_does_not_wait_for_a_member_with_a_failing_disk():
     faults = "at 1s update n1 list; at 10s disk n2 failing; at 10s n2 put k v; at 11s retire n3 30s"
-    world = play(f"{STRICT}; at 0s disk n1 2ms; at 0s disk n2 2ms; at 0s disk n3 2ms; {faults}", 18.0)
+    world = play(f"{DECLARED}; at 0s disk n1 2ms; at 0s disk n2 2ms; at 0s disk n3 2ms; {faults}", 18.0)
     assert [host.name for host in world.live_hosts()] == ["n1", "n2"]

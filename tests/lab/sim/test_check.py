@@ -47,6 +47,8 @@ QUICK_SEEDS = 5
 """The number of random schedules in `make test`. The rest are marked `long`."""
 
 DIRECTED_SCHEDULES = {
+    "worker-keeps-the-role": "worker-outlives-its-voter",
+    "decision-not-relayed": "only-voter-behind-a-broken-link",
     "retired-origins-forgotten": "retired-while-others-are-away",
     "retired-beyond-the-seen": "retired-while-others-are-away",
     "retired-with-records": "retired-while-others-are-away",
@@ -86,7 +88,6 @@ DIRECTED_SCHEDULES = {
     "nothing-is-void": "increment-retried-on-another-node",
     "fingerprints-not-compared": "record-lost-by-corruption",
     "disk-keeps-what-is-gone": "restart-after-an-overwrite",
-    "uncommitted-decision-acknowledged": "decider-crashes-before-its-commit",
     "grant-counts-without-data": "successor-lacks-a-stored-group",
     "restart-forgets-promise": "voter-restarts-with-a-held-group",
     "voters-change-in-one-step": "voters-shrink-in-a-partition",
@@ -135,13 +136,6 @@ FIRST_SEED = {
     "departed-copies-count": 30,
     "retiring-node-confirms": 7,
     "final-round-accepts-writes": 18,
-    "wrong-clock-decides": 11,
-    "stalled-member-decides": 18,
-    "old-generation-not-awaited": 54,
-    "handover-not-awaited": 7,
-    "unsynced-node-decides": 1,
-    "decision-not-relayed": 1,
-    "majority-ignored": 2,
     "ranges-overlap": 52,
     "write-above-ceiling": 30,
     "write-not-confirmed": 4,
@@ -150,7 +144,6 @@ FIRST_SEED = {
     "conflict-not-confirmed": 10,
     "newest-group-not-completed": 11,
     "stop-retires-voter": 17,
-    "reaped-voters-ignored": 99,
     "member-without-quorum-stays": 27,
     "fast-clock-frees-key": 22,
     "empty-voter-keeps-its-vote": 113,

@@ -128,6 +128,23 @@ async def test_sighup_applies_live_settings_reports_others_and_rejects_invalid_o
         assert await ended(process) == 0
 
 
+async def test_sighup_gives_a_node_its_list_of_voters(tmp_path: Path) -> None:
+    [address] = free_ports(1)
+    file = tmp_path / "node.toml"
+    file.write_text('initial_voters = ["absent"]')
+    async with spawned(*node(address, "--config", str(file)), stderr=PIPE) as process, AsyncClient(address) as client:
+        await started(process)
+        await answers(address)
+        with pytest.raises(GossipError, match="absent"):
+            await client.kv.create("key", "1", timeout=1)
+        file.write_text(f'initial_voters = ["{(await client.status()).node_id}"]')
+        process.send_signal(signal.SIGHUP)
+        assert (await logged(process, "configuration reloaded"))[-1]["changed"] == "initial_voters"
+        await client.kv.create("key", "1", timeout=DEADLINE)
+        process.terminate()
+        assert await ended(process) == 0
+
+
 def test_every_live_setting_has_a_function_that_applies_it() -> None:
     assert set(LIVE) == {name for name, setting in SETTINGS.items() if setting.live}
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
-from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
@@ -13,7 +12,6 @@ import grpc.aio
 import pytest
 
 from gossip_grpc.core.messages import Call, GossipStats
-from gossip_grpc.errors import GossipError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.peers import channels, driver
@@ -22,7 +20,6 @@ from gossip_grpc.node.wire.links import PROTOCOL_VERSION
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
 from tests.node.peers.test_channels import relayed
-from tests.support.nodes import config
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
 from tests.support.timing import outlast, shorten
@@ -255,26 +252,3 @@ def counted(monkeypatch: pytest.MonkeyPatch, node: Node, fails: tuple[int, ...] 
 
     monkeypatch.setattr(node.engine, "tick", counting)
     return ticks
-
-
-@pytest.mark.parametrize(("seeds", "is_accepted"), [(3, True), (4, False)])
-async def test_a_name_with_an_address_of_each_family_is_one_seed(
-    seeds: int, is_accepted: bool, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    async def look_up_both(seed: str) -> list[str]:
-        return [seed.replace("localhost", host) for host in ("[::1]", "127.0.0.1")]
-
-    def build_node(name: str, address: str) -> Node:
-        return Node(replace(config(name, peer_listen=address, strict_conditions=True), join=names))
-
-    monkeypatch.setattr("gossip_grpc.node.peers.seeds.look_up_address", look_up_both)
-    addresses = free_ports(seeds)
-    names = tuple(address.replace("127.0.0.1", "localhost") for address in addresses)
-    async with build_node("a", addresses[0]) as node, build_node("b", addresses[1]) as peer:
-        await asyncio.wait_for(asyncio.gather(node.wait_ready(), peer.wait_ready()), DEADLINE)
-        if is_accepted:
-            await node.kv.create("name", "ann", timeout=DEADLINE)
-        else:
-            with pytest.raises(GossipError):
-                await node.kv.create("name", "ann", timeout=2)
-            assert not node.engine.conditions.fitness.may_vote

@@ -44,7 +44,7 @@ def held_calls(monkeypatch):
 
 
 async def test_calls_travel_over_links_if_no_connection_opens(monkeypatch):
-    async with cluster(3, history_prefixes=("k",)) as (deciding, caller, _):
+    async with cluster(3, has_voters=True, history_prefixes=("k",)) as (deciding, caller, _):
         await forbid_dialing(monkeypatch, deciding, caller)
         large = "x" * 200_000
         applied = await caller.kv.create("k", large, timeout=CALL_TIMEOUT)
@@ -72,7 +72,7 @@ async def test_a_relayed_call_without_a_response_has_an_unknown_outcome(monkeypa
         return timeouts[-1]
 
     monkeypatch.setattr("gossip_grpc.node.queries.relayed_calls.asyncio", Mock(wraps=asyncio, timeout=record_timeout))
-    async with cluster(2) as (deciding, caller):
+    async with cluster(2, has_voters=True) as (deciding, caller):
         await forbid_dialing(monkeypatch, deciding, caller)
         call = asyncio.ensure_future(caller.kv.create("k", "v", timeout=CALL_TIMEOUT))
         await until(lambda: held_calls[0])
@@ -88,7 +88,10 @@ async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypat
         conditional_call, "MIN_ATTEMPT_SECONDS", DEADLINE - 2
     )  # the last attempt is far from the deadline
     request = kv_pb2.KeyValueServiceApplyRequest(puts=[{"key": "k", "value": common_pb2.Value(text="v")}])
-    async with cluster(2) as (deciding, caller), grpc.aio.insecure_channel(caller.client_address) as channel:
+    async with (
+        cluster(2, has_voters=True) as (deciding, caller),
+        grpc.aio.insecure_channel(caller.client_address) as channel,
+    ):
         await forbid_dialing(monkeypatch, deciding, caller)
         with pytest.raises(grpc.aio.AioRpcError) as caught:
             await kv_pb2_grpc.KeyValueServiceStub(channel).Apply(request, timeout=DEADLINE)
@@ -102,7 +105,10 @@ async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypat
 async def test_calls_beyond_the_limit_wait_at_the_caller(monkeypatch, held_calls):
     monkeypatch.setattr(member_calls, "MAX_CALLS_IN_FLIGHT", 3)
     arrived, release = held_calls
-    async with cluster(2) as (deciding, caller), AsyncClient(caller.client_address, retries=False) as client:
+    async with (
+        cluster(2, has_voters=True) as (deciding, caller),
+        AsyncClient(caller.client_address, retries=False) as client,
+    ):
         await agree(deciding, caller)
         calls = asyncio.gather(*(caller.kv.create(f"k{number}", "v", timeout=CALL_TIMEOUT) for number in range(10)))
         await until(lambda: len(arrived) >= 3)
@@ -132,7 +138,7 @@ async def test_a_head_office_reads_the_history_of_a_branch_behind_nat(network):
 
 async def test_a_call_with_the_longest_deadline_is_forwarded(monkeypatch):
     context = Mock(time_remaining=lambda: 99_999_999 * 3600.0)  # valid in gRPC, but grpcio's client cannot send it
-    async with cluster(2) as (deciding, caller):
+    async with cluster(2, has_voters=True) as (deciding, caller):
         await agree(deciding, caller)
         find_timeout = caller.running.sessions.find_timeout
         monkeypatch.setattr(caller.running.sessions, "find_timeout", lambda _: find_timeout(context))

@@ -28,7 +28,9 @@ async def run_site(folder, patch, **settings):
     async with AsyncExitStack() as stack:
         nodes = []
         for name in "abc":
-            node = Node(config(name, *nodes[:1], data_dir=str(folder / name), **settings))
+            node = Node(
+                config(name, *nodes[:1], data_dir=str(folder / name), initial_voters=("a", "b", "c"), **settings)
+            )
             nodes.append(await stack.enter_async_context(node))
         stack.callback(repaired.set)
         await settle(*nodes)
@@ -37,18 +39,17 @@ async def run_site(folder, patch, **settings):
         yield nodes, hung
 
 
-@pytest.mark.parametrize(("strict", "disks"), [("on", "bc"), ("off", "a")])
-async def test_a_write_is_acknowledged_only_once_the_required_disks_have_it(tmp_path, monkeypatch, strict, disks):
-    async with run_site(tmp_path, monkeypatch, strict_conditions=strict) as (nodes, hung):
-        hung.update(disks)
+async def test_a_write_is_acknowledged_only_once_the_required_disks_have_it(tmp_path, monkeypatch):
+    async with run_site(tmp_path, monkeypatch) as (nodes, hung):
+        hung.update("bc")
         with pytest.raises(GossipError) as caught:
             await nodes[0].kv.create("second", "1", timeout=6)
         assert caught.value.reason == Reason.OUTCOME_UNKNOWN
-        assert [bool(await node.kv.get("second", default=None)) for node in nodes] == [strict == "off", False, False]
+        assert [bool(await node.kv.get("second", default=None)) for node in nodes] == [False] * 3
 
 
 async def test_the_own_vote_of_the_deciding_member_needs_its_disk_too(tmp_path, monkeypatch):
-    async with run_site(tmp_path, monkeypatch, strict_conditions="on") as (nodes, hung):
+    async with run_site(tmp_path, monkeypatch) as (nodes, hung):
         hung.update("ab")
         with pytest.raises(GossipError):
             await nodes[0].kv.create("second", "1", durability="memory", timeout=6)
@@ -56,17 +57,9 @@ async def test_the_own_vote_of_the_deciding_member_needs_its_disk_too(tmp_path, 
         assert any("gets no votes from a, b" in problem for problem in (await nodes[0].status()).problems)
 
 
-async def test_without_the_setting_a_write_to_memory_waits_for_no_disk(tmp_path, monkeypatch):
-    async with run_site(tmp_path, monkeypatch) as (nodes, hung):
-        hung.add("a")
-        for node in nodes[:2]:
-            await node.kv.create(node.config.node_id, "1", durability="memory")
-            assert await nodes[0].kv.get(node.config.node_id)
-
-
 async def test_a_voter_keeps_its_held_group_across_a_restart(tmp_path, monkeypatch):
     shorten(monkeypatch, "gossip_grpc.core.node.leaving.LEAVE_TIMEOUT", 0.0)
-    stored = config(data_dir=str(tmp_path), strict_conditions="on")
+    stored = config(data_dir=str(tmp_path))
     async with Node(stored) as node:
         await node.kv.create("first", "1")
         node.engine.conditions.proposer.is_chosen = lambda _: False
@@ -79,7 +72,7 @@ async def test_a_voter_keeps_its_held_group_across_a_restart(tmp_path, monkeypat
 
 async def test_a_write_that_the_voters_only_hold_is_not_reported_as_lost(tmp_path, monkeypatch):
     shorten(monkeypatch, "gossip_grpc.node.server.session_waits.LOST_WRITE_TIMEOUT", 0.0)
-    async with run_site(tmp_path, monkeypatch, strict_conditions="on") as ((deciding, *others), _):
+    async with run_site(tmp_path, monkeypatch) as ((deciding, *others), _):
         deciding.engine.conditions.groups.store_group = lambda *_: None  # as if it died before it could gossip
         async with AsyncClient(deciding.client_address) as client:
             await client.kv.create("second", "1")
@@ -107,7 +100,7 @@ async def test_a_forwarded_write_whose_connection_breaks_is_not_sent_again(monke
         await asyncio.Event().wait()
 
     monkeypatch.setattr(ConditionalWrites, "decide_for_peer", withhold_response)
-    async with cluster(2) as (deciding, called):
+    async with cluster(2, has_voters=True) as (deciding, called):
         update = asyncio.ensure_future(called.kv.update("n", lambda n: n + 1, default=0, timeout=20))
         await until(lambda: responses)
         await deciding.stop()
@@ -121,7 +114,7 @@ async def test_the_history_names_the_client_of_each_call_in_a_group(tmp_path, mo
         async with AsyncClient(node.client_address, client_name=name) as client:
             await client.kv.create(name, "1")
 
-    async with run_site(tmp_path, monkeypatch, strict_conditions="on", history_prefixes=("*",)) as (nodes, _):
+    async with run_site(tmp_path, monkeypatch, history_prefixes=("*",)) as (nodes, _):
         names = ["ann", "bob", "cid"]
         await asyncio.gather(*map(create, nodes, names))
         assert [

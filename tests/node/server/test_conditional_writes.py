@@ -1,7 +1,8 @@
-"""Conditional writes on real nodes: the checks, the forwarding to the deciding member, and its handover."""
+"""Conditional writes on real nodes: the checks, and the forwarding to the deciding member."""
 
 import asyncio
-from contextlib import AsyncExitStack, suppress
+from contextlib import AsyncExitStack
+from dataclasses import replace
 
 import pytest
 
@@ -29,7 +30,7 @@ async def add_ones(caller, count):
 @pytest.fixture
 async def nodes():
     """The first node decides."""
-    async with cluster(3) as nodes:
+    async with cluster(3, has_voters=True) as nodes:
         await agree(*nodes)
         assert {(await node.status()).deciding_member for node in nodes} == {"n0"}
         yield nodes
@@ -147,55 +148,27 @@ async def test_a_lost_response_is_reported_and_not_applied_twice(nodes, monkeypa
 
 
 async def test_a_deciding_member_with_a_failing_disk_passes_the_role_on(tmp_path):
-    async with Node(config("full", data_dir=str(tmp_path))) as full, Node(config("worker", full)) as worker:
-        await agree(full, worker)
+    voters = {"initial_voters": ("full", "b", "c")}
+    async with (
+        Node(config("full", data_dir=str(tmp_path), **voters)) as full,
+        Node(config("b", full, **voters)) as b,
+        Node(config("c", full, **voters)) as c,
+    ):
+        await agree(full, b, c)
+        assert (await b.kv.create("first", "1", timeout=DEADLINE)).dots["first"].origin.node_id == "full"
         with failing_disks():
             with pytest.raises(GossipError):
                 await full.kv.put("key", "unsaved")
             await until(lambda: full.storage.error)
-            worker.running.engine.conditions.handover.list_missing_writes = list  # the unsaved write never arrives
-            applied = await worker.kv.create("login", "ann", timeout=DEADLINE)
-    assert applied.dots["login"].origin.node_id == "worker"
-
-
-async def test_a_full_disk_loses_no_write_that_was_acknowledged_from_memory(tmp_path):
-    async with Node(config("full", data_dir=str(tmp_path))) as full, Node(config("worker", full)) as worker:
-        await agree(full, worker)
-        await full.kv.put("key", "saved")  # so that no commit is pending, which could fail too early
-        with failing_disks():
-            await full.kv.create("login", "ann", durability="memory")
-            await until(lambda: full.storage.error)
-            worker.running.engine.conditions.handover.list_missing_writes = list  # as after the handover's timeout
-            with pytest.raises(ConditionFailedError):
-                await worker.kv.create("login", "bob")
-        await agree(full, worker)
-        assert (await worker.kv.get("login")).value == "ann"
-
-
-async def test_a_full_disk_applies_no_part_of_a_batch(tmp_path):
-    async def transfer(node, source, target):
-        old = {key: await node.kv.get(key) for key in (source, target)}
-        new = {source: str(int(old[source].value) - 1), target: str(int(old[target].value) + 1)}
-        await node.kv.apply(conditions=old, put=new)
-
-    async with Node(config("full", data_dir=str(tmp_path))) as full, Node(config("worker", full)) as worker:
-        await agree(full, worker)
-        await full.kv.put_many(dict.fromkeys("abc", "10"))
-        await agree(full, worker)
-        with failing_disks():
-            with pytest.raises(GossipError) as caught:
-                await transfer(full, "a", "b")
-            assert caught.value.may_have_taken_effect
-            worker.running.engine.conditions.handover.list_missing_writes = list  # as after the handover's timeout
-            with suppress(ConditionFailedError):
-                await transfer(worker, "b", "c")
-            await transfer(worker, "b", "c")
-        await agree(full, worker)
-        assert sum([int((await worker.kv.get(key)).value) for key in "abc"]) == 30
+            applied = await b.kv.create("login", "ann", timeout=DEADLINE)
+    assert applied.dots["login"].origin.node_id != "full"
 
 
 async def test_a_write_that_a_member_without_a_disk_decides_is_on_the_disk_of_the_called_node(tmp_path):
-    async with Node(config("worker")) as worker, Node(config("server", worker, data_dir=str(tmp_path))) as server:
+    async with (
+        Node(config("worker", initial_voters=("worker",))) as worker,
+        Node(config("server", worker, data_dir=str(tmp_path))) as server,
+    ):
         await agree(worker, server)
         applied = await server.kv.create("login", "ann", durability="disk")
         assert applied.dots["login"].origin.node_id == "worker"
@@ -209,6 +182,7 @@ async def test_a_rolling_restart_loses_no_update(tmp_path):
         for name in ("a", "b", "c"):
             peer, client = free_ports(2)
             settings = config(name, *nodes, data_dir=str(tmp_path / name), peer_listen=peer, client_listen=client)
+            settings = replace(settings, initial_voters=("a", "b", "c"))
             nodes.append(await stack.enter_async_context(Node(settings)))
         await agree(*nodes)
         addresses = [node.client_address for node in nodes]
@@ -289,7 +263,7 @@ async def test_conditions_need_read_access_and_changes_need_write_access(tmp_pat
 
 async def test_the_history_of_the_deciding_member_names_the_client_of_a_forwarded_write():
     async with (
-        cluster(2, history_prefixes="*") as nodes,
+        cluster(2, has_voters=True, history_prefixes="*") as nodes,
         AsyncClient(nodes[1].client_address, client_name="desk") as client,
     ):
         await agree(*nodes)
@@ -303,7 +277,8 @@ async def test_an_embedded_call_does_not_wait_to_be_found_for_longer_than_its_ti
     monkeypatch.setattr("gossip_grpc.node.server.session_waits.DEFAULT_WAIT_TIMEOUT", 1000 * DEADLINE)
     (peer,) = free_ports(1)
     async with Node(config(peer_listen=peer)) as node:
-        await node.kv.create("key", "1", timeout=DEADLINE)
+        with pytest.raises(GossipError, match="may still be found"):
+            await node.kv.create("key", "1", timeout=1)
 
 
 async def test_an_embedded_call_may_wait_for_all_of_its_timeout(monkeypatch, nodes):

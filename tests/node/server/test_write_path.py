@@ -107,9 +107,13 @@ async def test_every_write_has_a_stamp_and_every_key_an_author(monkeypatch):
         await node.renew("web", 3, address="127.0.0.1")
         store, unstamped = node.engine.store, []
         for name in WRITES:
-            before = store.coverage.sequence(store.origin)
+            before = store.coverage.copy()
             await call(node, name)
-            written = [register("", "", store.origin, one) for one in range(before + 1, store.next_sequence)]
+            written = [  # a conditional write has an origin of its own
+                register("", "", origin, one + 1)
+                for origin in store.coverage.recent_origins()
+                for one in range(before.sequence(origin), store.coverage.sequence(origin))
+            ]
             if not node.driver.stamps.for_records(written):
                 unstamped.append(name)
         assert unstamped == ["counter.Compact"]

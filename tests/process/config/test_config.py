@@ -129,7 +129,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "clock": ("logical", "logical"),
     "bootstrap_alone": ("off", "off"),
     "voter": ("off", "off"),
-    "strict_conditions": ("on", "on"),
+    "conditional_prefixes": ("shop/,locks/", ("shop/", "locks/")),
     "initial_voters": ("a,b", ("a", "b")),
     "retire_members": ("off", "off"),
     "selector": ("round-robin", SelectorKind.ROUND_ROBIN),
@@ -221,10 +221,10 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
     flags = {name for name, setting in SETTINGS.items() if setting.flag}
     assert " ".join(sorted(flags)) == (
         "access_file advertise advertise_client client_listen client_tls client_tls_ca client_tls_cert client_tls_key "
-        "cluster cluster_key_file data_dir dns_listen gossip_interval history_prefixes http_listen "
-        "initial_voters insecure join log_format log_level "
+        "cluster cluster_key_file conditional_prefixes data_dir dns_listen gossip_interval history_prefixes "
+        "http_listen initial_voters insecure join log_format log_level "
         "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile reap_after selector "
-        "services_file strategy strict_conditions tags tombstone_retention voter zone"
+        "services_file strategy tags tombstone_retention voter zone"
     )
     assert SETTINGS["tags"].flag == "--tag"
     for name in ("max_records", "nonsense"):
@@ -295,7 +295,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("strategy", "gossip", "one of push, pull, push-pull"),
     ("selector", "best", "one of random, round-robin"),
     ("voter", "maybe", "one of off, on"),
-    ("strict_conditions", "maybe", "one of off, on"),
+    ("conditional_prefixes", "shop/*", "a list of key prefixes"),
     ("initial_voters", "a:7946", "an address, and not a node ID"),
     ("initial_voters", "a,b,a", "listed twice"),
     ("retire_members", "maybe", "one of off, on"),
@@ -789,6 +789,7 @@ def test_a_deployment_default_yields_to_other_sources_and_may_be_unknown(tmp_pat
 LISTS = {
     "join": ("a:1", "b:2", "c:3"),
     "initial_voters": ("a", "b", "c"),
+    "conditional_prefixes": ("shop/", "locks/", "job:"),
     "history_prefixes": ("users/", "flags/", "job:"),
     "http_origins": ("https://a.example", "https://b.example", "http://c.example:80"),
 }
@@ -801,30 +802,12 @@ def test_every_list_takes_the_documented_spellings(tmp_path: Path, name: str) ->
     items = LISTS[name]
     texts = [separator.join(items) for separator in (",", ", ", " ", ";", "; ", "\n", "\t")]
     texts += [f'"{texts[0]}"', f"'{texts[2]}'", "{} {},{}".format(*items), "{},{};{};".format(*items)]
-    strict = {"strict_conditions": "on", "voter": "off", "http_listen": "127.0.0.1:1"}  # or a list has no effect
-    results = [loaded(strict, environ={f"GOSSIP_{name.upper()}": text}) for text in texts]
-    results += [loaded(strict, file=toml(tmp_path, f"{name} = {json.dumps(given)}")) for given in (items, *texts)]
+    needed = {"http_listen": "127.0.0.1:1"}  # or a list has no effect
+    results = [loaded(needed, environ={f"GOSSIP_{name.upper()}": text}) for text in texts]
+    results += [loaded(needed, file=toml(tmp_path, f"{name} = {json.dumps(given)}")) for given in (items, *texts)]
     if SETTINGS[name].flag:
-        results += [loaded({**strict, name: flags}) for flags in (items, *((text,) for text in texts))]
+        results += [loaded({**needed, name: flags}) for flags in (items, *((text,) for text in texts))]
     assert {(getattr(each.config, name), each.warnings) for each in results} in ({(items, ())}, {(texts[0], ())})
-
-
-@pytest.mark.parametrize(
-    ("flags", "warning"),
-    [
-        ({}, None),
-        ({"node_id": "worker", "voter": "off", "data_dir": None}, None),
-        ({"voter": "off", "profile": "wan", "zone": "shop"}, None),
-        ({"strict_conditions": "off"}, "no effect without strict_conditions"),
-        ({"node_id": "d"}, "lacks this node's ID, d"),
-        ({"voter": "off"}, "loses its vote once the site has begun"),
-        ({"data_dir": None}, "without data_dir"),
-    ],
-)
-def test_initial_voters_that_cannot_work_get_a_warning(tmp_path, flags, warning):
-    correct = {"node_id": "a", "strict_conditions": "on", "initial_voters": "a,b,c", "data_dir": str(tmp_path)}
-    warnings = loaded(correct | flags).warnings
-    assert [warning in text for text in warnings] == [True] * bool(warning)
 
 
 @pytest.mark.parametrize("given", ['["my flags/"]', '"my flags/"'])

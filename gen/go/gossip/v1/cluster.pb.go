@@ -1288,14 +1288,14 @@ type ClusterServiceGetStatusResponse struct {
 	OnlyAtSite *UnconfirmedWrites `protobuf:"bytes,81,opt,name=only_at_site,json=onlyAtSite,proto3" json:"only_at_site,omitempty"`
 	// The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins.
 	DecidingMember string `protobuf:"bytes,82,opt,name=deciding_member,json=decidingMember,proto3" json:"deciding_member,omitempty"`
-	// Whether a majority confirms the conditional writes of this node's site: all its members obey `strict_conditions`.
+	// The same as `has_linearizable_conditions`.
 	HasStrictConditions bool `protobuf:"varint,83,opt,name=has_strict_conditions,json=hasStrictConditions,proto3" json:"has_strict_conditions,omitempty"`
-	// Whether those writes are also linearizable, whole batches and failed conditions included.
+	// Whether this node's site has voters. Otherwise it rejects conditional writes.
 	HasLinearizableConditions bool `protobuf:"varint,84,opt,name=has_linearizable_conditions,json=hasLinearizableConditions,proto3" json:"has_linearizable_conditions,omitempty"`
-	// The node IDs of the voters on this site's conditional writes, sorted. Empty without `strict_conditions`, while the
+	// The node IDs of the voters on this site's conditional writes, sorted. Empty while the
 	// node knows none.
 	SiteVoters []string `protobuf:"bytes,85,rep,name=site_voters,json=siteVoters,proto3" json:"site_voters,omitempty"`
-	// The node's setting `initial_voters`, sorted. If it is empty, a strict site's first voters are guessed.
+	// The node's setting `initial_voters`, sorted.
 	InitialVoters []string `protobuf:"bytes,86,rep,name=initial_voters,json=initialVoters,proto3" json:"initial_voters,omitempty"`
 	// Sentences that recommend a change of the configuration. Unlike `problems`, they describe nothing that has failed.
 	// The wording may change.

@@ -774,9 +774,9 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     deciding_member: builtins.str
     """The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins."""
     has_strict_conditions: builtins.bool
-    """Whether a majority confirms the conditional writes of this node's site: all its members obey `strict_conditions`."""
+    """The same as `has_linearizable_conditions`."""
     has_linearizable_conditions: builtins.bool
-    """Whether those writes are also linearizable, whole batches and failed conditions included."""
+    """Whether this node's site has voters. Otherwise it rejects conditional writes."""
     client_engine: builtins.str
     """The gRPC implementation that serves the client port: `grpcio` or `nghttp2`."""
     @property
@@ -853,13 +853,13 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
 
     @property
     def site_voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """The node IDs of the voters on this site's conditional writes, sorted. Empty without `strict_conditions`, while the
+        """The node IDs of the voters on this site's conditional writes, sorted. Empty while the
         node knows none.
         """
 
     @property
     def initial_voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
-        """The node's setting `initial_voters`, sorted. If it is empty, a strict site's first voters are guessed."""
+        """The node's setting `initial_voters`, sorted."""
 
     @property
     def advice(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:

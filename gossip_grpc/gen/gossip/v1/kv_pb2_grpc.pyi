@@ -93,10 +93,9 @@ class KeyValueServiceStub:
     gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
     metadata.
 
-    The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
-    overwrite each other while the nodes agree on that member. With the setting `strict_conditions`, that holds through
-    crashes and partitions too. THIS IS NO LOCK: two calls can both succeed at different sites, and Put ignores
-    conditions. The later write then wins. For locks and leader election, use a store with consensus.
+    A majority of the site's voters confirms each outcome, so these calls are linearizable through crashes and
+    partitions. Put ignores conditions. A site without voters, or whose `conditional_prefixes` lack a key, gives
+    FAILED_PRECONDITION, reason NO_VOTERS.
 
     After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
     conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
@@ -194,10 +193,9 @@ class KeyValueServiceAsyncStub:
     gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
     metadata.
 
-    The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
-    overwrite each other while the nodes agree on that member. With the setting `strict_conditions`, that holds through
-    crashes and partitions too. THIS IS NO LOCK: two calls can both succeed at different sites, and Put ignores
-    conditions. The later write then wins. For locks and leader election, use a store with consensus.
+    A majority of the site's voters confirms each outcome, so these calls are linearizable through crashes and
+    partitions. Put ignores conditions. A site without voters, or whose `conditional_prefixes` lack a key, gives
+    FAILED_PRECONDITION, reason NO_VOTERS.
 
     After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
     conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
@@ -309,10 +307,9 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
         metadata.
 
-        The node forwards the call to the deciding member of its own site, so the conditional writers of one site do not
-        overwrite each other while the nodes agree on that member. With the setting `strict_conditions`, that holds through
-        crashes and partitions too. THIS IS NO LOCK: two calls can both succeed at different sites, and Put ignores
-        conditions. The later write then wins. For locks and leader election, use a store with consensus.
+        A majority of the site's voters confirms each outcome, so these calls are linearizable through crashes and
+        partitions. Put ignores conditions. A site without voters, or whose `conditional_prefixes` lack a key, gives
+        FAILED_PRECONDITION, reason NO_VOTERS.
 
         After UNKNOWN, reason OUTCOME_UNKNOWN, the changes may have been applied, or still may be. Retry only with the same
         conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason

@@ -1,4 +1,4 @@
-"""The actions with which an operator, or a scheduler such as Kubernetes, changes the nodes of a strict site."""
+"""The actions with which an operator, or a scheduler such as Kubernetes, changes the voters of a site."""
 
 from __future__ import annotations
 
@@ -18,8 +18,12 @@ def apply_operator_action(world: World, action: Action) -> None:
         case "declare":
             for other in world.list_site_hosts(host):
                 other.initial_voters = frozenset(action.nodes)
-        case "strict":
-            host.spec = replace(host.spec, strict=action.args[0])
+        case "reload":
+            for name in action.nodes:
+                _reload_list(world, world.hosts.get(name))
+        case "claim":
+            for other in world.list_site_hosts(host):
+                other.conditional_prefixes += (f"{action.args[0]}/",)
         case "move":
             host.spec, host.zone = replace(host.spec, profile=Profile.WAN), action.args[0]
         case "readdress" if not host.up:
@@ -28,6 +32,18 @@ def apply_operator_action(world: World, action: Action) -> None:
             _replace_seeds(world, host, action.nodes[1:])
         case "forget-absent":
             _forget_absent_members(world, host)
+
+
+def _reload_list(world: World, host: SimulatedHost | None) -> None:
+    """A paused node handles SIGHUP when it resumes."""
+
+    def reload() -> None:
+        if host is not None and host.engine is not None:
+            host.engine.set_initial_voters(host.initial_voters, host.monotonic_time(world.now))
+            world.pump(host)
+
+    if host is not None and host.up:
+        host.handle_input(world.events, reload)
 
 
 def _replace_seeds(world: World, host: SimulatedHost, names: tuple[str, ...]) -> None:

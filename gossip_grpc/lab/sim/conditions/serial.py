@@ -1,4 +1,4 @@
-"""Checks that the conditional writes of a site with `strict_conditions` form one sequence.
+"""Checks that the conditional writes of a site form one sequence.
 
 The checker knows which batches any node has ever shown, and replays them in the order of their clocks.
 

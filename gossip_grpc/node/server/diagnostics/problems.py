@@ -87,10 +87,7 @@ def _unconfirmed_problems(node: RunningNode) -> Iterator[str]:
 
 
 def _condition_problems(node: RunningNode) -> Iterator[str]:
-    conditions = node.engine.conditions
     yield from list_condition_problems(node.engine, node.driver.now())
-    if (timeout := conditions.handover.last_timeout) and node.driver.now() - timeout[0] < FAILURE_DISPLAY_SECONDS:
-        yield f"Conditional writes may have been lost: this node has decided without the last writes of {timeout[1]}."
 
 
 def _site_problems(node: RunningNode) -> Iterator[str]:

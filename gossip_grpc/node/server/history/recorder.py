@@ -133,7 +133,7 @@ class HistoryRecorder:
             journal.append(Row(record.slot, _rank(record), now))  # so that an undo can report the missing value
 
     def record_author(self, records: Iterable[Record], author: Author) -> None:
-        """Name the author of strict conditional writes, which enter the store only later, if at all."""
+        """Name the author of conditional writes, which enter the store only later, if at all."""
         if (journal := self._node.journal) is not None and (encoded := author.SerializeToString()):
             for record in records:
                 if self._is_kept(record.slot):

@@ -7,7 +7,7 @@ import struct
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.records import Lease, Record, value_of
-from gossip_grpc.core.replica.compatibility import has_strict_conditions, list_earlier_generations
+from gossip_grpc.core.replica.compatibility import holds_groups, list_earlier_generations
 from gossip_grpc.gen.gossip.v1 import history_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Version, VersionState
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse
@@ -74,7 +74,7 @@ def state_after(old: Record, new: Record | None, unix_time: float) -> VersionSta
 def is_displaced(old: Record, new: Record | None, engine: Engine) -> bool:
     """Whether `old` is a write of this node, in any generation, whose effect another node has undone.
 
-    A site's strict writes form one sequence, so none of them displaces another.
+    A site's conditional writes form one sequence, so none of them displaces another.
     """
     node_id, unix_time = engine.store.origin.node_id, engine.store.unix_time
     if old.origin.node_id != node_id or state_after(old, new, unix_time) == history_pb2.VERSION_STATE_EXPIRED:
@@ -83,14 +83,14 @@ def is_displaced(old: Record, new: Record | None, engine: Engine) -> bool:
         return True
     if new.origin.node_id == node_id or value_of(new) == value_of(old):
         return False
-    return not (is_strict_write(old, engine) and is_strict_write(new, engine))
+    return not (is_conditional_write(old, engine) and is_conditional_write(new, engine))
 
 
-def is_strict_write(record: Record, engine: Engine) -> bool:
+def is_conditional_write(record: Record, engine: Engine) -> bool:
     """Whether a member of this site has written a record under a group origin (core/conditions/groups.py)."""
     name, generation = record.origin
     writer = engine.store.members().get(name)
-    if writer is None or not has_strict_conditions(member_of(writer)) or engine.view.membership.is_remote(name):
+    if writer is None or not holds_groups(member_of(writer)) or engine.view.membership.is_remote(name):
         return False
     generations = [*list_earlier_generations(member_of(writer)), writer.origin.generation]
     return generation > generations[0] and generation not in generations

@@ -85,6 +85,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         known, alive = count_members(engine)
         counters = engine.stats
         last = engine.view.scheduler.last_success
+        has_voters = has_linearizable_conditions(engine)
         response = cluster_pb2.ClusterServiceGetStatusResponse(
             node_id=store.origin.node_id,
             generation=store.origin.generation,
@@ -97,11 +98,11 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             zones=map(members.encode_site, engine.view.sites.describe_sites()),
             only_at_node=encode_unconfirmed(node.unconfirmed.count_only_at_node()),
             only_at_site=encode_unconfirmed(node.unconfirmed.count_only_at_site()),
-            deciding_member=engine.conditions.order.select_member() if engine.ready else "",
-            has_strict_conditions=engine.conditions.is_enforced and not engine.conditions.rules.list_lenient_members(),
-            has_linearizable_conditions=has_linearizable_conditions(engine),
+            deciding_member=engine.conditions.order.select_member() if has_voters else "",
+            has_strict_conditions=has_voters,
+            has_linearizable_conditions=has_voters,
             site_voters=sorted(engine.conditions.rules.voters.list_names()),
-            initial_voters=sorted(node.config.initial_voters),
+            initial_voters=sorted(engine.conditions.own_vote.listed),
             advice=list_voter_advice(engine),
             absent_members=engine.list_blocking_members(),
             majority_problem=describe_majority_problem(engine),

@@ -25,6 +25,7 @@ STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.CONDITION_FAILED: grpc.StatusCode.ABORTED,
     Reason.OUTCOME_UNKNOWN: grpc.StatusCode.UNKNOWN,
     Reason.NO_MAJORITY: grpc.StatusCode.UNAVAILABLE,
+    Reason.NO_VOTERS: grpc.StatusCode.FAILED_PRECONDITION,
     Reason.COPIES_MISSING: grpc.StatusCode.DEADLINE_EXCEEDED,
     Reason.COUNTER_OVERFLOW: grpc.StatusCode.OUT_OF_RANGE,
     Reason.RECORD_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,

@@ -60,6 +60,10 @@ async function tryChange(key, current, put) {
     return await call("KeyValue", "Apply", { conditions, ...(put ? { puts: [{ key, value: put.value, ttl: put.ttl }] } : { deletes: [key] }) });
   } catch (error) {
     if (error.reason === "CONDITION_FAILED") return false;
+    const risk = "Without the check, a change that somebody else has just made can be overwritten.";
+    if (error.reason === "NO_VOTERS" && (await confirm(`“${key}” cannot be checked`, "Write without the check", error.message, risk))) {
+      return writeUnchecked();
+    }
     throw error;
   }
 }

@@ -46,11 +46,10 @@ async def test_the_log_is_limited_and_counts_the_rest(caplog, monkeypatch):
     assert len(logged_losses(caplog)) == 100
 
 
-@pytest.mark.parametrize("is_strict", [True, False])
-async def test_a_restarted_deciding_member_reports_no_loss_of_its_last_write(caplog, tmp_path, is_strict):
+async def test_a_restarted_deciding_member_reports_no_loss_of_its_last_write(caplog, tmp_path):
     def create_node(name, *seeds):
-        strict = {"strict_conditions": "on", "initial_voters": ("a", "b", "c")} if is_strict else {}
-        return Node(config(name, *seeds, data_dir=str(tmp_path / name), history_prefixes=("*",), **strict))
+        voters = {"initial_voters": ("a", "b", "c")}
+        return Node(config(name, *seeds, data_dir=str(tmp_path / name), history_prefixes=("*",), **voters))
 
     async with create_node("a") as first, create_node("b", first) as second, create_node("c", first) as third:
         await agree(first, second, third)
@@ -62,7 +61,7 @@ async def test_a_restarted_deciding_member_reports_no_loss_of_its_last_write(cap
             await agree(restarted, second)
             displaced = [version.key for version in await restarted.kv.displaced()]
     assert logged_losses(caplog) == []
-    assert displaced == ([] if is_strict else ["key"]), "only strict writes are known to have seen each other"
+    assert displaced == []
 
 
 @pytest.mark.long

@@ -1,4 +1,4 @@
-"""A site with `strict_conditions` behind one address, and faults that last until its writers have made progress."""
+"""Three voters behind one address, and faults that last until its writers have made progress."""
 
 import asyncio
 import shutil
@@ -15,7 +15,11 @@ NAMES = ("n0", "n1", "n2")
 LISTS = ("lists/0", "lists/1")
 CALL_TIMEOUT = 3.0
 
-SETTINGS = {"GOSSIP_STRICT_CONDITIONS": "on", "GOSSIP_HEARTBEAT_INTERVAL": "0.3", "GOSSIP_ACCEPTABLE_PAUSE": "1"}
+SETTINGS = {
+    "GOSSIP_INITIAL_VOTERS": ",".join(NAMES),
+    "GOSSIP_HEARTBEAT_INTERVAL": "0.3",
+    "GOSSIP_ACCEPTABLE_PAUSE": "1",
+}
 """An impatient failure detector shortens the test, and is often wrong on a busy machine, which must not matter."""
 
 

@@ -1,11 +1,10 @@
-"""Generates schedules for `strict_conditions`. Their faults overlap, but a majority always keeps its data."""
+"""Episodes in which nodes and links fail. Their faults overlap, but a majority always keeps its data."""
 
 from __future__ import annotations
 
-import random
 from collections.abc import Callable
 
-from gossip_grpc.lab.sim.conditions.generate import KEYS, ScheduleBuilder
+from gossip_grpc.lab.sim.conditions.schedule_builder import KEYS, ScheduleBuilder
 from gossip_grpc.lab.sim.conditions.workload import BRIEF_PREFIX
 
 ACCOUNTS = ("ann", "bob", "cid", "dee")
@@ -14,7 +13,7 @@ REAP_SECONDS = 12
 """`reap_after` in the schedules that reap members."""
 
 
-class StrictGenerator(ScheduleBuilder):
+class FaultGenerator(ScheduleBuilder):
     """One site, with one or two episodes of faults."""
 
     options = reap_option = ""
@@ -134,6 +133,21 @@ class StrictGenerator(ScheduleBuilder):
         self.add(f"update {others[0]} linked required", 12_000)
         self.now += 15_000
 
+    def add_stopped_voters(self) -> None:
+        """All voters but one stop, one after another. That one writes, and loses its disk. The others return."""
+        *others, last = self.rng.sample(self.nodes, len(self.nodes))
+        if self.disks.keys() >= set(self.nodes):
+            for node in others:
+                self.add(f"leave {node} disk")
+                self.now += 3500
+            self.cut_off(last)
+            self.add_calls(4, 0, 500, [last])
+            self.add(f"crash {last}", 1000)
+            for node in others:
+                self.add(f"restart {node}", 1100)
+            self.add(f"update {others[0]} linked required", 14_000)
+            self.now += 17_100
+
     def add_exile(self, node: str, duration: int) -> None:
         """Calls on both sides, while a node is partitioned."""
         self.add_calls(5, 0, duration, [other for other in self.nodes if other != node])
@@ -177,9 +191,9 @@ class StrictGenerator(ScheduleBuilder):
         self.add_exile(victim, self.pick_absence())
 
     def add_worker(self) -> None:
-        """A non-voter, which may lack the setting, is partitioned, or is the deciding member's only contact."""
+        """A non-voter is partitioned, or is the deciding member's only contact."""
         first, *others = self.nodes
-        worker = self.add_node(self.rng.choice(["non-voter", "non-voter lenient"]))
+        worker = self.add_node("non-voter")
         self.now += self.rng.choice([100, 2000])
         if self.rng.random() < 0.6:
             self.cut_off(worker)
@@ -244,20 +258,25 @@ class StrictGenerator(ScheduleBuilder):
             self.add_any_fault(may_lose_data=True)
         self.now = max(self.now, start + 1000) + 9000
         self.add_calls(5, -100, 100)
-        self.nodes = [node for node in self.nodes if node not in added]
+        staying = [node for node in self.nodes if node not in added]
+        self.declare_voters(staying)
+        self.nodes = staying
         for node in added:
-            self.add(f"leave {node}", rng.choice([0, 0, 30, 300]))
+            self.add(f"leave {node}", rng.choice([0, 30, 300, 3000]))
         if not has_early_fault:
             self.now += rng.choice([-1000, 0, 0, 0]) + rng.randint(0, 20 * self.latency + 100)
             self.add_any_fault()
         self.now += 3500
 
     def add_shrinking(self) -> None:
-        """All but three nodes leave. Soon afterwards, two of those three must be enough."""
-        while len(self.nodes) > 3:
-            self.add_calls(3, -100, 100)
-            self.add(self.stop_gracefully(self.nodes.pop(self.rng.randrange(len(self.nodes)))))
-            self.now += self.rng.choice([0, 300, 3000])
+        """The operator lists three nodes, and stops the others. Soon afterwards, two of those three must be enough."""
+        staying = self.rng.sample(self.nodes, 3)
+        self.add_calls(3, -100, 400)
+        self.declare_voters(staying)
+        self.now += 3000
+        for node in sorted(set(self.nodes) - set(staying)):
+            self.add(self.stop_gracefully(node), self.rng.choice([0, 300]))
+        self.nodes = staying
         self.now += 4000
         first, *others = self.rng.sample(self.nodes, 3)
         if others[0] in self.disks:
@@ -271,7 +290,15 @@ class StrictGenerator(ScheduleBuilder):
         episodes += [self.add_lagging_voter, self.add_restart, self.add_data_loss, self.add_empty_voter]
         episodes += [*[self.add_growth] * 4, self.add_split_growth] * (self.count == 3)
         episodes += [self.add_shutdown, self.add_worker, self.add_flapping] * 2 + [self.add_flapping] * 2
-        return [*episodes, self.add_new_disk, self.add_restore, self.add_broken_link, self.add_fast_successor]
+        return [
+            *episodes,
+            self.add_new_disk,
+            self.add_restore,
+            self.add_broken_link,
+            self.add_fast_successor,
+            self.add_unsynced_node,
+            self.add_stopped_voters,
+        ]
 
     def generate_text(self) -> list[str]:
         """Return the lines of the scenario."""
@@ -292,19 +319,21 @@ class StrictGenerator(ScheduleBuilder):
         # An impatient failure detector is often wrong.
         detector = rng.choice(["", "heartbeat=500ms pause=600ms"])
         return self.format_lines(
-            " ".join(filter(None, ["strict=on bootstrap=2s", detector, self.options, self.reap_option]))
+            " ".join(filter(None, ["declared=on bootstrap=2s", detector, self.options, self.reap_option]))
         )
 
 
-class SitesGenerator(StrictGenerator):
+class SitesGenerator(FaultGenerator):
     """Two sites of three nodes, each with keys of its own. One has faults, perhaps while the other is out of reach."""
 
     shop_seeds = ""
+    has_overlap = False
 
     def pick_call(self, node: str) -> str:
-        """Return a random call on the keys of a node's site."""
+        """Return a random call on the keys of a node's site, or now and then on those of the other one."""
+        site = "shop" if (int(node[1:]) > 3) != (self.rng.random() < 0.2) else "office"
         verb, _, *keys = super().pick_call(node).split()
-        return " ".join([verb, node, *(key + "shop" * (int(node[1:]) > 3) for key in keys)])
+        return " ".join([verb, node, *(f"{site}/{key}" for key in keys)])
 
     def add(self, line: str, after: int = 0) -> None:
         """A node that loses its whole site loses the other one too, or `deaths` would report its monitors' verdict."""
@@ -313,10 +342,23 @@ class SitesGenerator(StrictGenerator):
             alone = words[-1] if words[2] in self.nodes else words[1]
             super().add(f"cut {alone} | {'n4 n5 n6' if 'n1' in self.nodes else 'n1 n2 n3'}", after)
 
+    def add_overlap(self) -> None:
+        """The office restarts with the shop's keys among its own. It then still decides only the others."""
+        self.has_overlap = True
+        self.add("claim n1 shop", -6000)
+        for node in ("n1", "n2", "n3"):
+            self.add(f"crash {node} disk", -6000)
+            self.add(f"restart {node}", -5900)
+        for after in range(0, 6000, 600):
+            for node in ("n2", "n5"):
+                self.add(f"create {node} shop/both{after}", after)
+
     def generate_text(self) -> list[str]:
         """Return the lines of the scenario."""
         rng, everyone = self.rng, self.nodes
         self.nodes, self.now = rng.choice([everyone[:3], everyone[3:]]), 15_000
+        if rng.random() < 0.4:
+            self.add_overlap()
         if rng.random() < 0.6:
             self.add("down office shop", rng.randint(-5000, 1000))
         self.add_calls(10, -1000, 8000, everyone)
@@ -325,17 +367,10 @@ class SitesGenerator(StrictGenerator):
         for line in ("heal", "up office shop"):
             self.add(line)
         self.now += 40_000
-        for node in ("n1", "n4"):
-            self.add(f"update {node} last{node} required")
+        self.add("update n1 office/last required")
+        if not self.has_overlap:
+            self.add("update n4 shop/last required")
         self.add("check", 3100)
-        cluster, *rest = self.format_lines(f"strict=on profile=wan {self.options}")
+        cluster, *rest = self.format_lines(f"declared=on profile=wan {self.options}")
         sites = ["site office n1 n2 n3", "site shop n4 n5 n6" + rng.choice(["", " non-voter"]) + self.shop_seeds]
         return [cluster, *sites, "path office shop latency=20ms", *rest]
-
-
-def generate_strict_conditions(seed: int) -> str:
-    """The random schedule of a seed with `strict_conditions`, as scenario text."""
-    rng = random.Random(f"strict conditions {seed}")
-    count = rng.choice([*[3] * 10, 4, 4, 5, 5, 5, 6])
-    generator = (SitesGenerator if count == 6 else StrictGenerator)(rng, count, rng.choice([0.7, 1.0, 1.0]))
-    return "\n".join([f"# Random schedule {seed} with strict conditions.", *generator.generate_text(), ""])

@@ -1,4 +1,4 @@
-"""`strict_conditions` on real nodes: the promise on the wire and on disk, and what `status` reports."""
+"""Voters on real nodes: the promise on the wire and on disk, and what `status` reports."""
 
 import sqlite3
 import time
@@ -7,74 +7,79 @@ from contextlib import closing
 import pytest
 
 from gossip_grpc import ConditionFailedError, GossipError, Node, testing
-from gossip_grpc.core.conditions import handover
 from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing, Vote, VoteRequest
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record
+from gossip_grpc.core.model.records import Kind, Lease, Origin, Record
 from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.node.storage.promises import add_promise, read_promise, write_held_records
 from gossip_grpc.node.storage.schema import Head, create_tables, read_head
 from gossip_grpc.node.wire.promises import decode_vote, decode_vote_request, encode_vote, encode_vote_request
-from tests.support.nodes import agree, blocking_cluster, config, until, wait_until
+from tests.support.nodes import agree, blocking_cluster, config, settle, until, wait_until
 from tests.support.processes import DEADLINE
-from tests.support.timing import shorten
 
-STRICT = {"strict_conditions": "on"}
 A, B = Origin("a", 1), Origin("b", 2)
 CONTENTS = ["tëxt\0", b"\xff", None, Lease("brief", 5_000, lifetime=2_000), "", Lease(b"", 6_000, lifetime=1)]
 GROUP = Group(15, tuple(Record(Kind.REGISTER, f"k{at}", B, at, 12, one) for at, one in enumerate(CONTENTS, 1)))
 PROMISE = Promise(A, 10, 20, SiteVoters(5, (A, B), (A,)), GROUP)
 
 
-async def find_problem(node, words):
-    return next((problem for problem in (await node.status()).problems if words in problem), "")
-
-
 def test_an_acknowledged_write_is_at_a_majority_and_a_minority_rejects_calls():
-    with blocking_cluster(3, **STRICT) as (first, *others):
+    with blocking_cluster(3) as (first, *others):
         store = first._node.engine.store  # noqa: SLF001  no call reports the site's voters
         wait_until(lambda: len(store.promise.voters.current) == 3 and not store.promise.voters.former)
         first.kv.create("login", "ann", timeout=DEADLINE)
-        assert first.status().has_strict_conditions
+        assert first.status().has_linearizable_conditions
         with testing.partition([first], others):
             with pytest.raises(GossipError) as caught:
                 first.kv.create("other", "bob")
             assert (caught.value.reason, caught.value.may_have_taken_effect) == (Reason.NO_MAJORITY, False)
-            assert any("reaches no majority of its site's voters" in text for text in first.status().problems)
+            assert any("rejects conditional writes" in text for text in first.status().problems)
             first.kv.put("other", "plain writes keep working")
             with pytest.raises(ConditionFailedError):
                 others[0].kv.create("login", "bob", timeout=DEADLINE)
         first.kv.create("third", "eve", timeout=DEADLINE)
 
 
-async def test_status_names_the_members_without_the_setting():
-    async with Node(config("strict", **STRICT)) as strict, Node(config("lenient", strict)) as lenient:
-        await agree(strict, lenient)
-        for node in strict, lenient:
-            assert (await find_problem(node, "only some members")).endswith(": lenient.")
-            assert not (await node.status()).has_strict_conditions
+async def test_a_cluster_without_a_list_rejects_only_conditional_writes_and_stays_healthy():
+    async with Node(config("a")) as first:
+        await first.kv.create("alone", "1")
+        async with Node(config("b", first)) as second:
+            await settle(first, second)
+            for node in first, second:
+                with pytest.raises(GossipError, match="--initial-voters a,b") as caught:
+                    await node.kv.create("login", "ann")
+                assert (caught.value.reason, caught.value.may_have_taken_effect) == (Reason.NO_VOTERS, False)
+                await node.kv.put("plain", "1")
+                status = await node.status()
+                assert (status.has_linearizable_conditions, list(status.problems)) == (False, [])
+                assert "--initial-voters a,b" in status.advice[0]
+            assert (await second.kv.get("alone")).value == "1"
 
 
-async def test_status_names_departed_voters_that_block_the_majority():
-    async with Node(config(**STRICT)) as node:
-        await node.kv.create("login", "ann", timeout=DEADLINE)
-        assert not await find_problem(node, "no majority")
-        node.engine.conditions.rules.list_missing_voters = lambda: ["b"]
-        assert (await find_problem(node, "no majority")).endswith("does not reach b.")
+def test_each_site_of_a_test_cluster_decides_only_the_keys_under_its_name():
+    with testing.cluster(2, sites=["office", "shop"]) as (office, shop):
+        office.kv.create("office/login", "ann")
+        with pytest.raises(GossipError, match="does not decide 'office/login'"):
+            shop.kv.create("office/login", "bob")
 
 
-async def test_status_reports_a_handover_that_has_timed_out(monkeypatch):
-    shorten(monkeypatch, handover, "HANDOVER_TIMEOUT", 0.2)
-    async with Node(config()) as node:
-        node.engine.conditions.handover.list_missing_writes = lambda: [Dot(B, 1)]
-        await node.kv.create("login", "ann", timeout=DEADLINE)
-        assert "last writes of b" in await find_problem(node, "may have been lost")
+async def test_the_prefixes_of_another_site_are_known_after_a_restart_without_that_site(tmp_path):
+    def configure(name, *seeds, **settings):
+        site = {"profile": "wan", "zone": name, "initial_voters": (name,), "conditional_prefixes": ("both/", name)}
+        return config(name, *seeds, data_dir=str(tmp_path / name), bootstrap_window=1, **site, **settings)
+
+    async with Node(configure("a")) as first, Node(configure("b", first)) as second:
+        await agree(first, second)
+    async with Node(configure("a")) as first:
+        await first.wait_ready()
+        await first.kv.create("a/key", "1", timeout=DEADLINE)
+        with pytest.raises(GossipError, match="that of b claim the keys under 'both/'"):
+            await first.kv.create("both/key", "1")
 
 
 async def test_a_promise_survives_a_restart_unless_an_older_release_has_run_since(tmp_path):
-    stored = config(data_dir=str(tmp_path), **STRICT)
+    stored = config(data_dir=str(tmp_path), initial_voters=("a", "b"))
     async with Node(stored) as node:
-        await node.kv.create("login", "ann", timeout=DEADLINE)
-        async with Node(config("b", node, **STRICT)):
+        async with Node(config("b", node, initial_voters=("a", "b"))):
             await until(
                 lambda: (
                     len(node.engine.store.promise.voters.current) == 2 and not node.engine.store.promise.voters.former

@@ -1,4 +1,4 @@
-"""The worst cases of `strict_conditions` beside etcd: many writers of one key, and a deciding member that hangs.
+"""The worst cases of conditional writes beside etcd: many writers of one key, and a deciding member that hangs.
 
 Each system has three nodes with disks and default timeouts. Each client has a connection of its own, and the clients
 are spread over the nodes. After a conflict, both kinds of client try again at once with the value in the response.
@@ -25,7 +25,7 @@ from bench.results import Benchmark, Measurement, at_least, at_most, divide_by_m
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.node.embedding.node import run_loop
 
-STRICT, ETCD = "strict_conditions", "etcd"
+OURS, ETCD = "gossip-grpc", "etcd"
 KEY, WRITERS, SECONDS = "record", 32, 10.0
 
 CALL_TIMEOUT = 0.5
@@ -64,10 +64,10 @@ class _StockClient:
 
 
 @contextlib.asynccontextmanager
-async def _run_strict_site() -> AsyncIterator[servers.Server]:
+async def _run_voter_site() -> AsyncIterator[servers.Server]:
     """Like `servers.etcd_leader`: the deciding member comes first."""
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        async with Cluster(servers.NODES, {"data_dir": f"{directory}/{{node_id}}", STRICT: "on"}) as cluster:
+        async with Cluster(servers.NODES, {"data_dir": f"{directory}/{{node_id}}"}, has_voters=True) as cluster:
             deciding = (await cluster.statuses())[0].deciding_member
             nodes = sorted(cluster.nodes, key=lambda node: node.node_id != deciding)
             addresses = [node.client_address for node in nodes]
@@ -116,8 +116,8 @@ async def _measure_system(who: str, server: servers.Server, connect: Callable[[s
 async def _measure() -> list[Measurement]:
     async with servers.etcd_leader() as server:
         theirs = await _measure_system(ETCD, server, EtcdClient)
-    async with _run_strict_site() as server:
-        ours = await _measure_system(STRICT, server, _StockClient)
+    async with _run_voter_site() as server:
+        ours = await _measure_system(OURS, server, _StockClient)
     return [*ours, *theirs]
 
 
@@ -125,13 +125,13 @@ def _run(runs: int) -> list[Measurement]:
     try:
         lines = repeated(lambda: run_loop(_measure()))(runs)
     except programs.Missing as missing:
-        print(f"strict is skipped: {missing}", file=sys.stderr)
+        print(f"contention is skipped: {missing}", file=sys.stderr)
         return []
     values = {(line.what, line.who): line.values for line in lines}
     for name, target in ((RATE, at_least(0.5)), (PAUSE, at_most(1))):
-        ratios = divide_by_median(values[name, STRICT], values[name, ETCD])
-        lines.append(Measurement(f"{name}: ratio", "x etcd", ratios, target, who=STRICT))
+        ratios = divide_by_median(values[name, OURS], values[name, ETCD])
+        lines.append(Measurement(f"{name}: ratio", "x etcd", ratios, target, who=OURS))
     return lines
 
 
-BENCHMARK = Benchmark("strict", "strict conditions with many writers, and with a hung member", _run)
+BENCHMARK = Benchmark("contention", "conditional writes with many writers, and with a hung member", _run)

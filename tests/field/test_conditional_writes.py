@@ -1,4 +1,4 @@
-"""With `strict_conditions`, real nodes lose no acknowledged update and give no name twice, whatever fails."""
+"""Real nodes lose no acknowledged update and give no name twice, whatever fails."""
 
 import asyncio
 import itertools
@@ -7,12 +7,11 @@ from collections import Counter, defaultdict
 import pytest
 
 from gossip_grpc import AsyncClient, ConditionFailedError, GossipError
-from tests.field.strict_site import CALL_TIMEOUT, LISTS, NAMES, Site, cut_off, kill, replace, stall
+from tests.field.voter_site import CALL_TIMEOUT, LISTS, NAMES, Site, cut_off, kill, replace, stall
 from tests.support.nodes import until
 from tests.support.releases import LAST, unpack
 
 WRITERS = 4
-DECLARED = {"GOSSIP_INITIAL_VOTERS": ",".join(NAMES)}
 
 
 class Writers:
@@ -72,8 +71,8 @@ async def inject_faults(site, writers, _old):
 
 
 async def upgrade_and_roll_back(site, writers, old):
-    """The deciding member is cut off in each mixture of the two releases. The upgrade also declares the voters."""
-    for variables in (DECLARED, old):
+    """The deciding member is cut off in each mixture of the two releases."""
+    for variables in ({}, old):
         for name in NAMES:
             await site.nodes.stop(name)
             await site.start(name, **variables)
@@ -90,7 +89,7 @@ async def test_no_update_is_lost_and_no_name_is_given_twice_behind_one_address(n
     site, old = Site(network, tmp_path), {}
     if events is upgrade_and_roll_back:
         unpack(LAST, tmp_path, "gossip_grpc")
-        old = {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"}
+        old = {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1", "GOSSIP_STRICT_CONDITIONS": "on"}
     writers = Writers(site.address)
     try:
         await asyncio.gather(*(site.start(name, **old) for name in NAMES))

@@ -1,0 +1,73 @@
+"""Which keys a site decides: those of its `conditional_prefixes`, unless another site announces them too.
+
+Sites have separate voters, so that each keeps working offline. Two sites that decided one key would both create it.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from gossip_grpc.core.conditions.site_voters import VoterRules
+from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.liveness.quorum import Quorum
+from gossip_grpc.core.replica.compatibility import has_retired
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.errors import LocalError, Reason
+
+
+class SiteKeys:
+    """The keys that one node may decide.
+
+    Attributes:
+        prefixes: the node's setting. An empty prefix stands for all keys.
+    """
+
+    def __init__(self, store: Store, quorum: Quorum, rules: VoterRules, prefixes: tuple[str, ...]) -> None:
+        self.prefixes = prefixes
+        self._store = store
+        self._quorum = quorum
+        self._rules = rules
+        self._revision = -1
+        self._overlaps: dict[str, str] = {}
+
+    @property
+    def overlaps(self) -> dict[str, str]:
+        """The prefixes that another site announces too, each with a member of that site."""
+        if self._revision != self._quorum.revision:
+            self._revision = self._quorum.revision
+            # A member that is down or stopped still counts, because its site may only be offline.
+            others = {name: member_of(record) for name, record in sorted(self._store.members().items())}
+            self._overlaps = {
+                max(ours, theirs): name
+                for name, member in others.items()
+                if member.conditional_prefixes and not has_retired(member) and self._rules.is_remote(name)
+                for theirs in member.conditional_prefixes
+                for ours in self.prefixes
+                if ours.startswith(theirs) or theirs.startswith(ours)
+            }
+        return self._overlaps
+
+    def check_keys(self, keys: Iterable[str]) -> None:
+        """Reject the keys of a change unless this site alone decides all of them.
+
+        Raises:
+            LocalError: another site decides one of them, or none does.
+        """
+        overlaps = self.overlaps
+        for key in keys:
+            if not key.startswith(self.prefixes):
+                raise LocalError(
+                    f"nothing was changed, because this site does not decide {key!r}. Call the site whose "
+                    "conditional_prefixes cover it, or add a prefix to those of exactly one site",
+                    reason=Reason.NO_VOTERS,
+                )
+            for prefix, name in overlaps.items():
+                if key.startswith(prefix):
+                    problem = describe_overlap(prefix, name)
+                    raise LocalError(f"nothing was changed, because {problem}", reason=Reason.NO_VOTERS)
+
+
+def describe_overlap(prefix: str, member: str) -> str:
+    """Say why no site decides a prefix, and what helps."""
+    keys = f"the keys under {prefix!r}" if prefix else "all keys"
+    return f"both this site and that of {member} claim {keys}. Give each site conditional_prefixes of its own"
