@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"maps"
 	"sync"
+	"time"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
@@ -14,7 +15,7 @@ import (
 var errNotCurrent = errors.New("gossip: the mirror is waiting for a node")
 
 // Mirror is a local copy of the keys with a prefix. It applies atomic batches as a whole, and keeps its entries during an
-// outage. It is safe for concurrent use. Do not modify the entries.
+// outage, until they expire. It is safe for concurrent use. Do not modify the entries.
 type Mirror struct {
 	client *Client
 	loaded chan struct{}
@@ -51,18 +52,51 @@ func (m *Mirror) Wait(ctx context.Context) error {
 	}
 }
 
-// Get returns a key's entry, or nil if the key has no value or the mirror is not loaded.
-func (m *Mirror) Get(key string) *gossipv1.Entry {
-	m.mu.RLock()
-	defer m.mu.RUnlock()
-	return m.replica.entries[key]
+// Lookup returns a key's entry, or nil if the key has no value. It fails until the mirror is loaded.
+func (m *Mirror) Lookup(key string) (*gossipv1.Entry, error) {
+	select {
+	case <-m.loaded:
+		return m.Get(key), nil
+	default:
+		return nil, fmt.Errorf("gossip: the mirror is not loaded: %w", cmp.Or(m.Problem(), errNotCurrent))
+	}
 }
 
-// Snapshot returns all entries by their full keys, as of one moment.
-func (m *Mirror) Snapshot() map[string]*gossipv1.Entry {
+// Get returns a key's entry, or nil if the key has no value. It waits until the mirror is loaded, and panics if the mirror
+// ends before that, because nil would claim that the key is absent. So check the result of Wait first, or use Lookup.
+func (m *Mirror) Get(key string) *gossipv1.Entry {
+	m.mustLoad()
 	m.mu.RLock()
 	defer m.mu.RUnlock()
-	return maps.Clone(m.replica.entries)
+	if entry := m.replica.entries[key]; !hasExpired(entry, time.Now()) {
+		return entry
+	}
+	return nil
+}
+
+// Snapshot returns all entries by their full keys, as of one moment. It waits like Get.
+func (m *Mirror) Snapshot() map[string]*gossipv1.Entry {
+	m.mustLoad()
+	m.mu.RLock()
+	defer m.mu.RUnlock()
+	entries, now := maps.Clone(m.replica.entries), time.Now()
+	maps.DeleteFunc(entries, func(_ string, entry *gossipv1.Entry) bool { return hasExpired(entry, now) })
+	return entries
+}
+
+func (m *Mirror) mustLoad() {
+	select {
+	case <-m.loaded: // spares every later read the costlier select of Wait
+	default:
+		if err := m.Wait(context.Background()); err != nil {
+			panic(fmt.Errorf("gossip: read of a mirror that has ended without being loaded: %w", err))
+		}
+	}
+}
+
+// hasExpired uses this machine's clock, because in an outage no node reports an expiry.
+func hasExpired(entry *gossipv1.Entry, now time.Time) bool {
+	return entry.GetExpireTime() != nil && !now.Before(entry.ExpireTime.AsTime())
 }
 
 // Problem returns why the entries may be stale, or nil while the mirror follows a node that is in sync.

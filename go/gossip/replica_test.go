@@ -30,7 +30,7 @@ func TestAMirrorShowsWhatThoseOfTheOtherLanguagesShow(t *testing.T) {
 			}
 			mirror.apply(event)
 			shown := map[bool]string{true: "current", false: "stale"}[mirror.problem == nil]
-			for _, key := range slices.Sorted(maps.Keys(mirror.Snapshot())) {
+			for _, key := range slices.Sorted(maps.Keys(mirror.replica.entries)) {
 				shown += " " + key + "=" + mirror.Get(key).Value.GetText()
 			}
 			if shown != step.Shows {

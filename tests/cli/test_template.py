@@ -380,3 +380,16 @@ def test_an_empty_name_in_a_template_selects_nothing(tmp_path, call):
     (source := tmp_path / "in.j2").write_text(f"{{{{ {call} }}}}")
     with pytest.raises(ValueError, match="has an empty"):
         compile_template(source, TemplateSources(None).functions)()
+
+
+@pytest.mark.real
+async def test_a_key_leaves_the_file_when_it_expires_in_an_outage(tmp_path):
+    out = tmp_path / "out"
+    async with Node(config()) as node:
+        await node.kv.put("grants/owner", "admin")
+        async with running(node, "{{ keys('grants/') | join(' ') }}", out):
+            await until(out.exists)
+            await node.kv.put("grants/visitor", "admin", ttl=5)
+            await until(lambda: "visitor" in out.read_text())
+            await node.stop()
+            await until(lambda: out.read_text() == "grants/owner")

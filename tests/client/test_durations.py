@@ -115,7 +115,7 @@ async def test_a_tiny_wait_ends_although_nothing_arrives(kind: type, seconds: fl
         with pytest.raises((DeadlineError, UnavailableError)):
             await caller.api.status(timeout=seconds)
         async with await caller.api.kv.mirror(wait=seconds) as mirror:
-            assert mirror.contents() == {}
+            assert mirror.raw.problem
 
 
 @pytest.mark.parametrize("seconds", ["1e12", "1e308"])

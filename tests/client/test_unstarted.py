@@ -17,16 +17,6 @@ def list_warnings(caplog):
     return [text.partition(" has not been started")[0] for text in caplog.messages if "`async with`" in text]
 
 
-@pytest.mark.parametrize("read", [lambda one: one.get("a", "off"), lambda one: "a" in one, len, list, dict])
-async def test_a_mirror_warns_once_at_its_first_read(client, caplog, read):
-    mirror = client.kv.mirror("flags/")
-    assert "async with" in mirror.problem
-    assert not list_warnings(caplog)
-    for _ in range(2):
-        read(mirror)
-        assert list_warnings(caplog) == ["the mirror of flags/"]
-
-
 async def test_a_registration_says_so_when_it_is_used(client, caplog):
     registration = client.register("shop", 80)
     with pytest.raises(AttributeError, match="async with"):

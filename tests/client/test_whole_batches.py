@@ -134,7 +134,7 @@ async def test_a_mirror_discards_the_start_of_a_batch_when_its_watch_starts_over
 @pytest.mark.parametrize("is_own_write", [False, True])
 def test_another_thread_never_reads_a_part_of_a_batch(is_own_write: bool) -> None:
     contents, dot = MirrorContents(), Dot(Origin("a", 1), 1)
-    reads = [contents.copy, contents.__len__, lambda: contents.get("b"), lambda: len(contents.copy_replica())]
+    reads = [contents.copy, contents.__len__, lambda: contents.get("b"), lambda: len(contents.copy_replica()[0])]
     results = []
 
     def pause_halfway(make_change: Callable[[str], object]) -> Iterator[object]:

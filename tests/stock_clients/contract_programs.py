@@ -13,7 +13,7 @@ the program adds no retries. The responses are:
     publish TOPIC TEXT                   copies NODES                   register SERVICE ADDRESS PORT
     resolve SERVICE -> ADDRESS:PORT...   list PREFIX -> KEY...          drain SERVICE ADDRESS PORT
     counter KEY -> VALUE                 nest KEY                       proceed KEY
-    close client                         expire KEY SECONDS
+    close client                         expire KEY SECONDS             peek KEY -> [VALUE]
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
     keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload -> written, REASON|confirmed, ...
@@ -21,6 +21,7 @@ the program adds no retries. The responses are:
 
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
 The word `''` is an empty text.
+`peek` reads the last mirror.
 The last six verbs are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits for a copy.
 With a receipt, it reads the key before that wait.
 """

@@ -9,6 +9,7 @@ import ssl
 import subprocess
 import sys
 import tempfile
+import time
 
 import pytest
 
@@ -289,6 +290,21 @@ async def test_mirrors_work_at_a_branch_that_has_restarted_offline(start_node, c
     await programs[0].call("put", "tea", 4)
     for mirrors in (running, opened):
         await expect_last(mirrors, "stale", "tea=4")
+
+
+async def test_a_mirror_serves_no_key_past_its_expiry_in_an_outage(node, connect):
+    programs = await connect(node.client_address)
+    await node.kv.put("grants/owner", "admin")
+    mirrors = open_streams(programs, "mirror", "grants/")
+    await expect_last(mirrors, "current", "grants/owner=admin")
+    await node.kv.put("grants/visitor", "admin", ttl=8)
+    expires_at = (await node.kv.get("grants/visitor")).expires_at
+    await expect_last(mirrors, "current", "grants/owner=admin", "grants/visitor=admin")
+    await node.stop()
+    assert time.time() < expires_at, "the node may have reported the expiry"
+    await until(lambda: time.time() > expires_at)
+    assert await call_each(programs, "peek", "grants/visitor") == [[]] * len(programs)
+    assert await call_each(programs, "peek", "grants/owner") == [["admin"]] * len(programs)
 
 
 @pytest.fixture

@@ -1,15 +1,17 @@
 // A local copy of the keys with a prefix, and a watch of their changes.
+import { status } from "@grpc/grpc-js";
 import { type CallOptions, createTimeoutError, findDeadline, follow, followUntilDenied } from "./calls.js";
 import type { Connection } from "./connection.js";
+import { GossipError } from "./errors.js";
 import { KeyValueService } from "./gen/gossip/v1/kv_pb.js";
 import { makeAbortable } from "./iterators.js";
 import type { Link } from "./link.js";
-import { type KeyChange, Replica } from "./replica.js";
+import { type Entries, type KeyChange, Replica } from "./replica.js";
 import type { Value } from "./values.js";
 import { Changes, createScope } from "./waiting.js";
 import { Watchdog } from "./watchdog.js";
 
-/** Follows its keys in the background, never shows a part of an atomic batch, and keeps its contents in an outage. */
+/** Follows its keys in the background, never shows a part of an atomic batch, and keeps its keys in an outage, until they expire. */
 export class Mirror {
   readonly #connection: Connection;
   readonly #prefix: string;
@@ -30,9 +32,11 @@ export class Mirror {
     void this.#run();
   }
 
-  /** The keys, with their prefix. Empty until the mirror is ready. Read it again after each `await`. */
+  /** The keys, with their prefix. Throws until the mirror is ready. Read it again after each `await`. */
   get entries(): ReadonlyMap<string, Value> {
-    return this.#replica.entries ?? new Map();
+    const [entries, now] = [this.#readEntries(), Date.now()];
+    const expired = [...entries.expiries.keys()].filter((key) => entries.hasExpired(key, now));
+    return expired.length ? new Map([...entries].filter(([key]) => !entries.hasExpired(key, now))) : entries;
   }
 
   /** Whether changes may be missing: the mirror is loading or closed, or its node is down or out of sync. */
@@ -45,8 +49,10 @@ export class Mirror {
     );
   }
 
+  /** Throws until the mirror is ready, so that undefined always means a missing key. */
   get(key: string): Value | undefined {
-    return this.#replica.entries?.get(key);
+    const entries = this.#readEntries();
+    return entries.hasExpired(key) ? undefined : entries.get(key);
   }
 
   /** Waits for the first complete copy. After a timeout, the mirror keeps trying, so you can wait again. */
@@ -68,6 +74,11 @@ export class Mirror {
 
   close(): void {
     this.#scope.abort();
+  }
+
+  #readEntries(): Entries {
+    if (this.#replica.entries) return this.#replica.entries;
+    throw new GossipError(`the mirror of "${this.#prefix}" is not loaded; await its ready()`, status.UNAVAILABLE);
   }
 
   async *#followChanges(signal: AbortSignal): AsyncGenerator<this> {

@@ -1,10 +1,22 @@
 // The keys that the events of a watch amount to. No IO. All languages are tested with go/gossip/testdata/mirror.json.
+import { timestampMs } from "@bufbuild/protobuf/wkt";
 import { SyncStatus } from "./gen/gossip/v1/common_pb.js";
 import { KeyValueEventKind, type KeyValueServiceWatchResponse as WatchEvent } from "./gen/gossip/v1/kv_pb.js";
 import { decodeValue, isSameValue, type Value } from "./values.js";
 
 /** The most deleted keys whose clock is kept while the node has not synced. */
 const MAX_DELETIONS = 10_000;
+
+/** The values of keys. A key stays here after its expiry, until the node reports that. */
+export class Entries extends Map<string, Value> {
+  /** In Unix milliseconds. */
+  readonly expiries = new Map<string, number>();
+
+  /** Uses this machine's clock, because in an outage no node reports an expiry. */
+  hasExpired(key: string, now = Date.now()): boolean {
+    return (this.expiries.get(key) ?? Infinity) <= now;
+  }
+}
 
 export interface KeyChange {
   key: string;
@@ -18,12 +30,12 @@ export interface KeyChange {
  */
 export class Replica {
   /** Undefined until the first snapshot is complete. */
-  entries: Map<string, Value> | undefined;
+  entries: Entries | undefined;
   resumeToken = "";
   /** Whether the watch has caught up with a node that is in sync. */
   isCurrent = false;
   /** The state at the watched node. It replaces `entries` once it can be trusted, and is the same map from then on. */
-  #incoming = new Map<string, Value>();
+  #incoming = new Entries();
   #incomingClock = 0n;
   #isComplete = false;
   #batch: WatchEvent[] = [];
@@ -60,7 +72,7 @@ export class Replica {
 
   #startSnapshot(): void {
     if (this.entries === this.#incoming && this.#syncedClock !== undefined) this.#syncedClock = this.#incomingClock;
-    this.#incoming = new Map();
+    this.#incoming = new Entries();
     this.#incomingClock = 0n;
     this.#batch = [];
     this.#newer.clear();
@@ -92,12 +104,13 @@ export class Replica {
   }
 
   #showNewerWrites(): KeyChange[] {
-    const entries = this.entries as Map<string, Value>;
+    const entries = this.entries as Entries;
     const changes = [];
     for (const [key, event] of this.#newer) {
       if (event.clock < (this.#adopted.get(key) ?? 0n)) continue;
       this.#adopted.set(key, event.clock);
-      if (!isSameValue(entries.get(key), decodeValue(event.entry?.value))) changes.push(write(entries, event));
+      const [before, change] = [entries.get(key), write(entries, event)];
+      if (!isSameValue(before, change.value)) changes.push(change);
     }
     this.#newer.clear();
     if (this.#adopted.size > entries.size + MAX_DELETIONS) {
@@ -107,9 +120,11 @@ export class Replica {
   }
 }
 
-function write(entries: Map<string, Value>, { key, entry }: WatchEvent): KeyChange {
+function write(entries: Entries, { key, entry }: WatchEvent): KeyChange {
   const value = decodeValue(entry?.value);
   if (value === undefined) entries.delete(key);
   else entries.set(key, value);
+  if (entry?.expireTime) entries.expiries.set(key, timestampMs(entry.expireTime));
+  else entries.expiries.delete(key);
   return { key, value };
 }

@@ -164,6 +164,14 @@ test("a missing argument selects nothing, and a misplaced TTL is not dropped", a
   await assert.rejects(client.put("misplaced", "value", 30), /must be an object/);
 });
 
+test("a mirror that is not loaded reports no key as absent", async () => {
+  const mirror = client.mirror("unloaded/");
+  assert.throws(() => mirror.get("unloaded/a"), /not loaded/);
+  assert.throws(() => mirror.entries, /not loaded/);
+  assert.equal((await mirror.ready()).get("unloaded/a"), undefined);
+  mirror.close();
+});
+
 test("a subscription says when it is ready", async () => {
   for await (const event of client.subscribe("ready/*", { onReady: () => client.publish("ready/now", "text") })) {
     assert.deepEqual(event, { topic: "ready/now", payload: "text" });
@@ -213,7 +221,7 @@ test("a mirror shows what those of the other languages show, and a watch names e
       }
       const pairs = [...watched].map((pair) => pair.join("=")).sort();
       assert.equal([replica.isCurrent ? "current" : "stale", ...pairs].join(" "), shows, name);
-      assert.deepEqual(replica.entries ?? new Map(), watched, name);
+      assert.deepEqual(new Map(replica.entries), watched, name);
     }
   }
 });

@@ -152,7 +152,7 @@ class AsyncBackgroundStream(BaseBackgroundStream[T]):
             self._warning_timer.cancel()
 
     def _warn_if_unstarted(self) -> None:
-        """Warn once. An error would break a program that reads its defaults until it starts the stream."""
+        """Warn once."""
         if self._needs_start_warning:
             self._cancel_start_warning()
             advice = "use it inside `async with`, or await its start()"

@@ -18,6 +18,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
+from typing import TypeAlias
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import CancelToken
@@ -37,6 +38,9 @@ FLUSH_TIMEOUT = 5.0
 
 CACHE_FORMAT = 1
 
+Contents: TypeAlias = tuple[dict[str, Value], dict[str, float]]
+"""The values, and the Unix times at which some of them expire."""
+
 
 class MirrorCache:
     """Loads a cache file, and saves it in a thread, so that a slow disk delays neither the mirror nor an event loop.
@@ -47,7 +51,7 @@ class MirrorCache:
     """
 
     def __init__(
-        self, path: object, prefix: str, read_values: Callable[[], dict[str, Value]], read_age: Callable[[], float]
+        self, path: object, prefix: str, read_values: Callable[[], Contents], read_age: Callable[[], float]
     ) -> None:
         if not isinstance(path, str | os.PathLike) or not os.fspath(path):
             raise invalid_argument("cache_file", f"must be the path of a file, not {path!r}")
@@ -61,7 +65,7 @@ class MirrorCache:
         self._closing = CancelToken()
         self._process = current_process()
 
-    def load(self) -> tuple[dict[str, Value], float] | None:
+    def load(self) -> tuple[Contents, float] | None:
         """Return the saved contents and their age in seconds; None if the file is missing or unusable."""
         try:
             with self._path.open("rb") as file:
@@ -95,15 +99,16 @@ class MirrorCache:
         if self._writer and self._writer is not threading.current_thread() and self._process.is_current():
             self._writer.join(seconds)
 
-    def _parse(self, saved: dict[str, object]) -> dict[str, Value]:
-        text, binary = saved["text"], saved["bytes"]
+    def _parse(self, saved: dict[str, object]) -> Contents:
+        text, binary, expiries = saved["text"], saved["bytes"], saved.get("expiries", {})
         if (saved["format"], saved["prefix"]) != (CACHE_FORMAT, self._prefix):
             raise ValueError("it has another format, or belongs to a mirror of another prefix")
-        if not (isinstance(text, dict) and isinstance(binary, dict)):
+        if not (isinstance(text, dict) and isinstance(binary, dict) and isinstance(expiries, dict)):
             raise TypeError("a field has the wrong type")
         if not all(isinstance(value, str) for value in text.values()):
             raise TypeError("a value has the wrong type")
-        return text | {key: base64.b64decode(value, validate=True) for key, value in binary.items()}
+        values = text | {key: base64.b64decode(value, validate=True) for key, value in binary.items()}
+        return values, {key: float(expires_at) for key, expires_at in expiries.items()}
 
     def _keep_saved(self, closing: CancelToken) -> None:
         confirm_at = 0.0
@@ -139,12 +144,13 @@ class MirrorCache:
 
     def _save_contents(self, current_at: float) -> None:
         self._is_dirty = False
-        values = self._read_values()
+        values, expiries = self._read_values()
         saved = {
             "format": CACHE_FORMAT,
             "prefix": self._prefix,
             "text": {key: value for key, value in values.items() if isinstance(value, str)},
             "bytes": {key: base64.b64encode(one).decode() for key, one in values.items() if isinstance(one, bytes)},
+            "expiries": expiries,
         }
         content = json.dumps(saved, sort_keys=True).encode()  # sorted, so that all processes write the same bytes
         _replace_file(self._path, content, current_at)

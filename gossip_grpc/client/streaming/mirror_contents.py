@@ -4,6 +4,8 @@ A write is acknowledged before or after the watch delivers it. Until the watch h
 of the same key, reads return the written value. So neither a write nor a read waits for the network.
 
 The changes of an atomic batch are collected until the last one has arrived, and then applied in one step.
+
+Reads omit a key once its expiry time has passed on this machine's clock, because in an outage no node reports that.
 """
 
 from __future__ import annotations
@@ -13,11 +15,12 @@ import time
 from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
+from math import inf
 from sys import intern
 from typing import Any, NamedTuple, TypeAlias
 
 from gossip_grpc.client.calls import RequestStream
-from gossip_grpc.client.operations.fields import read_dot, read_value
+from gossip_grpc.client.operations.fields import read_dot, read_seconds, read_time, read_value
 from gossip_grpc.client.results import Dot, KeyValueEvent, KeyValueEventKind, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.process.runtime.process import ProcessLocal
@@ -46,6 +49,7 @@ class SnapshotChunk(NamedTuple):
 
     values: dict[str, Value]
     versions: dict[str, _FlatVersion]
+    expiries: dict[str, float]
     kind: KeyValueEventKind = KeyValueEventKind.SNAPSHOT
     token: str = ""
 
@@ -54,55 +58,69 @@ def read_snapshot_chunk(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) ->
     """Decode a batch of a watch if it has only SNAPSHOT events. Returns None for any other batch."""
     values: dict[str, Value] = {}
     versions: dict[str, _FlatVersion] = {}
+    expiries: dict[str, float] = {}
     for response in batch:
         if response.kind != kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT:
             return None
-        key, value, dot = response.key, response.entry.value, response.dot
-        writer = dot.origin
+        key, entry, dot = response.key, response.entry, response.dot
+        value, writer = entry.value, dot.origin
+        if entry.HasField("expire_time"):
+            expiries[key] = read_seconds(entry.expire_time)
         values[key] = value.text or read_value(value)
         versions[key] = intern(writer.node_id), writer.generation, dot.sequence, response.clock
-    return SnapshotChunk(values, versions)
+    return SnapshotChunk(values, versions, expiries)
 
 
 class AcknowledgedWrite(NamedTuple):
-    """An acknowledged put or delete. A delete has no value, and one that found nothing has no dot."""
+    """An acknowledged put or delete. A delete has no value, and one that found nothing has no dot.
+
+    `expires_at` is a Unix time, or None if the write has kept the key's expiry time.
+    """
 
     key: str
     value: Value | None
     dot: Dot | None
     clock: int
     acknowledged_at: float
+    expires_at: float | None = inf
 
 
 def writes_of(request: object, response: Any) -> Iterator[AcknowledgedWrite]:
     """The writes of an acknowledged call. An upload must have one batch, since only then are its dots consecutive."""
-    changes: list[tuple[str, Value | None]]
+    changes: list[tuple[str, Value | None, float | None]]
     if isinstance(request, kv_pb2.KeyValueServiceApplyRequest):
         yield from _writes_of_apply(request, response)
         return
     if isinstance(request, kv_pb2.KeyValueServicePutRequest):
-        changes = [(request.key, read_value(request.value))]
+        changes = [_read_put(request)]
     elif isinstance(request, kv_pb2.KeyValueServiceDeleteRequest):
-        changes = [(request.key, None)]
+        changes = [(request.key, None, inf)]
     elif isinstance(request, RequestStream):
-        changes = [(entry.key, read_value(entry.value)) for batch in request.messages for entry in batch.entries]
+        changes = [_read_put(entry) for batch in request.messages for entry in batch.entries]
     else:
         return
     session, now = Session.from_message(response.session), time.monotonic()
     is_earlier_write = isinstance(request, kv_pb2.KeyValueServiceDeleteRequest) and not response.found
     last = None if is_earlier_write else next(iter(session.dots + session.complete), None)
-    for offset, (key, value) in enumerate(changes, 1 - len(changes)):
-        yield AcknowledgedWrite(key, value, last and Dot(last.origin, last.sequence + offset), session.clock, now)
+    for offset, (key, value, expires_at) in enumerate(changes, 1 - len(changes)):
+        dot = last and Dot(last.origin, last.sequence + offset)
+        yield AcknowledgedWrite(key, value, dot, session.clock, now, expires_at)
+
+
+def _read_put(put: Any) -> tuple[str, Value, float | None]:
+    if (ttl := read_time(put, "ttl")) is not None:
+        return put.key, read_value(put.value), time.time() + ttl
+    return put.key, read_value(put.value), None if getattr(put, "keep_expiry", False) else inf
 
 
 def _writes_of_apply(request: kv_pb2.KeyValueServiceApplyRequest, response: Any) -> Iterator[AcknowledgedWrite]:
     if response.HasField("conflict"):
         return
-    changes = {put.key: read_value(put.value) for put in request.puts} | dict.fromkeys(request.deletes)
+    changes = [*map(_read_put, request.puts), *((key, None, inf) for key in request.deletes)]
     now = time.monotonic()
-    for key, value in changes.items():
+    for key, value, expires_at in changes:
         dot = read_dot(response.dots[key]) if key in response.dots else None
-        yield AcknowledgedWrite(key, value, dot, response.session.clock, now)
+        yield AcknowledgedWrite(key, value, dot, response.session.clock, now, expires_at)
 
 
 class BatchCollector:
@@ -124,11 +142,13 @@ class Replica:
     """The keys as one node has sent them: a snapshot and the changes since.
 
     Attributes:
+        expiries: the Unix times at which keys expire. `values` has such a key until the node reports that.
         is_complete: whether the whole snapshot has arrived.
     """
 
     def __init__(self) -> None:
         self.values: dict[str, Value] = {}
+        self.expiries: dict[str, float] = {}
         self.started_at = time.monotonic()
         self.is_complete = False
         self._clock = 0  # the highest one applied
@@ -138,11 +158,20 @@ class Replica:
 
     def apply(self, event: KeyValueEvent) -> bool:
         """Apply an event. Returns whether the key's value has changed."""
-        value = None if event.entry is None else event.entry.value
-        return self._set_value(event.key, value, KeyVersion(event.dot, event.clock))
+        value, expires_at = (None, None) if event.entry is None else (event.entry.value, event.entry.expires_at)
+        return self._set_value(event.key, value, KeyVersion(event.dot, event.clock), expires_at)
+
+    def copy_live_values(self) -> dict[str, Value]:
+        """The values that have not expired."""
+        values, now = self.values.copy(), time.time()
+        for key, expires_at in self.expiries.copy().items():
+            if expires_at <= now:
+                values.pop(key, None)
+        return values
 
     def add_chunk(self, chunk: SnapshotChunk) -> None:
         """Like `apply`, for a chunk of the snapshot. A node sends no change of a key before the key's chunk."""
+        self.expiries.update(chunk.expiries)
         self.values.update(chunk.values)
         self._versions.update(chunk.versions)
         self._clock = max(self._clock, *[version[-1] for version in chunk.versions.values()])
@@ -169,7 +198,7 @@ class Replica:
             version, held = unsynced._version_of(key), self._version_of(key)
             if version is None or version.clock <= self._synced_clock or (held and version.clock < held.clock):
                 continue
-            if self._set_value(key, unsynced.values.get(key), version):
+            if self._set_value(key, unsynced.values.get(key), version, unsynced.expiries.get(key)):
                 changed.append(key)
         return changed
 
@@ -180,14 +209,20 @@ class Replica:
         node_id, generation, sequence, clock = version
         return KeyVersion(Dot(Origin(node_id, generation), sequence), clock)
 
-    def _set_value(self, key: str, value: Value | None, version: KeyVersion) -> bool:
-        before = self.values.get(key)
+    def _set_value(self, key: str, value: Value | None, version: KeyVersion, expires_at: float | None) -> bool:
+        # A key that reads have hidden is a change when it is renewed.
+        before = self.values.get(key) if value is None or self.expiries.get(key, inf) > time.time() else None
         self._clock = max(self._clock, version.clock)
         self._deletions.pop(key, None)
         if value is not None:
             self.values[key], self._versions[key] = value, version
+            if expires_at is None:
+                self.expiries.pop(key, None)
+            else:
+                self.expiries[key] = expires_at
             return before != value
         self.values.pop(key, None)
+        self.expiries.pop(key, None)
         self._versions.pop(key, None)
         self._deletions[key] = version
         if len(self._deletions) > MAX_DELETIONS:
@@ -231,28 +266,30 @@ class MirrorContents:
         if self._is_changing:  # otherwise no earlier read can have seen a part of a batch, so the lock can be spared
             with self._lock.get():
                 pass
-        write = self._overlay.get(key)
-        return self.replica.values.get(key) if write is None else write.value
+        write, replica = self._overlay.get(key), self.replica
+        expires_at = (write and write.expires_at) or replica.expiries.get(key)  # before the value, which goes first
+        value = replica.values.get(key) if write is None else write.value
+        return value if expires_at is None or time.time() < expires_at else None
 
     def copy(self) -> dict[str, Value]:
         """All keys with their values."""
         with self._lock.get():
-            overlay, values = self._overlay.copy(), self.replica.values.copy()
-        for key, write in overlay.items():
-            if write.value is None:
-                values.pop(key, None)
-            else:
-                values[key] = write.value
+            values, now = self.replica.copy_live_values(), time.time()
+            for key, write in self._overlay.copy().items():
+                if write.value is None or (write.expires_at or self.replica.expiries.get(key, inf)) <= now:
+                    values.pop(key, None)
+                else:
+                    values[key] = write.value
         return values
 
-    def copy_replica(self) -> dict[str, Value]:
-        """All keys with their values, without the writes that the watch has not delivered."""
+    def copy_replica(self) -> tuple[dict[str, Value], dict[str, float]]:
+        """The values and their expiry times, without the writes that the watch has not delivered."""
         with self._lock.get():
-            return self.replica.values.copy()
+            return self.replica.values.copy(), self.replica.expiries.copy()
 
     def __len__(self) -> int:
         with self._lock.get():
-            return len(self.copy() if self._overlay else self.replica.values)
+            return len(self.copy() if self._overlay or self.replica.expiries else self.replica.values)
 
     def apply_batch(self, events: Iterable[KeyValueEvent]) -> list[str]:
         """Apply events to the replica. Returns the keys whose values have changed there."""

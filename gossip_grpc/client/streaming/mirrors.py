@@ -22,6 +22,7 @@ from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncSta
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (
     CONNECTING,
+    NOT_STARTED,
     AsyncBackgroundStream,
     BackgroundStream,
     BaseBackgroundStream,
@@ -37,6 +38,7 @@ from gossip_grpc.client.streaming.mirror_contents import (
     read_snapshot_chunk,
     writes_of,
 )
+from gossip_grpc.errors import UnavailableError
 from gossip_grpc.process.runtime.green_threads import enable_gevent
 from gossip_grpc.process.runtime.process import Process, current_process, on_fork
 
@@ -57,6 +59,8 @@ CachePath: TypeAlias = str | os.PathLike[str] | None
 _WatchItem: TypeAlias = KeyValueEvent | SnapshotChunk
 
 T = TypeVar("T")
+
+_NO_DEFAULT: Any = object()
 
 _forked_at: dict[Process, float] = {}
 """When this process and its ancestors last forked, on the monotonic clock. A child's mirrors have been stale since."""
@@ -98,6 +102,7 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         self._changes: dict[str, Value | None] = {}  # for the callbacks
         self._delay = CallbackDelay()
         self._has_contents = self._has_synced = False
+        self._is_loaded = False  # with a snapshot or a cache file
         self._cache: MirrorCache | None = None
         self._process = current_process()
         return f"the mirror of {prefix or 'all keys'}"
@@ -108,7 +113,8 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
             return
         self._cache = MirrorCache(cache_file, self._prefix, self._contents.copy_replica, self._read_age)
         if (saved := self._cache.load()) is not None:
-            self._contents.replica.values, age = saved
+            (self._contents.replica.values, self._contents.replica.expiries), age = saved
+            self._is_loaded = True
             self._has_synced = True  # only a synced node's contents are saved
             self._waiting.problem = self._waiting.problem or CONNECTING
             self._waiting.since = time.monotonic() - age
@@ -191,15 +197,14 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         self._contents.replace_replica(replica)
         if self._has_contents:
             self._changes |= {key: after.get(key) for key in before | after if before.get(key) != after.get(key)}
-        self._incoming, self._has_contents = None, True
+        self._incoming, self._has_contents, self._is_loaded = None, True, True
 
     def _show_new_writes(self, unsynced: Replica, keys: list[str] | None = None) -> None:
         self._report_changes(self._contents.adopt_new_writes(unsynced, keys))
 
     def _report_changes(self, keys: list[str]) -> None:
-        if keys:
-            self._changes |= {key: self._contents.replica.values.get(key) for key in keys}
-            self._save_contents()
+        self._changes |= {key: self._contents.replica.values.get(key) for key in keys}
+        self._save_contents()  # also without such keys, because an expiry time may have changed
 
     def _take_callbacks(self) -> Iterator[tuple[str, str, Callable[[], object]]]:
         """Yield each due call after its callback's name and its subject, until the mirror is closed."""
@@ -225,8 +230,25 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         return self._contents
 
     def _read_contents(self) -> MirrorContents:
-        """Return the contents for a read by the application."""
-        return self._current_contents()
+        """Return the contents for a read by the application. Raises UnavailableError while they are unknown."""
+        contents = self._current_contents()
+        if not self._is_loaded:
+            raise UnavailableError(f"{self._description} is not loaded: {self.problem}")
+        return contents
+
+    def get(self, key: str, default: Any = _NO_DEFAULT) -> Any:
+        """Return a key's value, or else `default` or None.
+
+        With `wait`, a mirror may have no snapshot yet. It then returns `default`, if one is given. All other reads
+        raise `UnavailableError`, because they would report a key as absent that may exist.
+        """
+        may_be_unknown = default is not _NO_DEFAULT and self._max_start_wait is not None and self._is_started
+        value = (self._current_contents() if may_be_unknown else self._read_contents()).get(key)
+        return value if value is not None or default is _NO_DEFAULT else default
+
+    @property
+    def _is_started(self) -> bool:
+        return self._waiting.problem != NOT_STARTED
 
     def __getitem__(self, key: str) -> Value:
         if (value := self._read_contents().get(key)) is None:
@@ -298,10 +320,6 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[_WatchItem]):
         await super().close()
         if self._cache is not None:
             await asyncio.to_thread(self._cache.flush)
-
-    def _read_contents(self) -> MirrorContents:
-        self._warn_if_unstarted()
-        return super()._read_contents()
 
     async def _notify_application(self) -> None:
         for name, subject, call in self._take_callbacks():

@@ -22,6 +22,7 @@ import java.util.function.Consumer;
 public class Contract {
   static final Map<String, RegisteredInstance> registrations = new ConcurrentHashMap<>();
   static final Map<String, Semaphore> gates = new ConcurrentHashMap<>();
+  static volatile Mirror lastMirror;
 
   public static void main(String[] args) throws IOException {
     warmUp();
@@ -73,6 +74,7 @@ public class Contract {
     switch (verb) {
       case "get": return client.get(name).orElse("");
       case "put": client.put(name, arguments.get(1)); return "";
+      case "peek": return lastMirror.get(name).orElse("");
       case "expire": client.put(name, "value", Duration.ofNanos((long) (1e9 * Double.parseDouble(arguments.get(1))))); return "";
       case "delete": client.delete(name); return "";
       case "create": return String.valueOf(client.create(name, arguments.get(1)));
@@ -142,6 +144,7 @@ public class Contract {
 
   static void followMirror(Mirror mirror, Consumer<String> emit) throws InterruptedException {
     mirror.awaitReady();
+    lastMirror = mirror;
     for (String last = ""; ; Thread.sleep(20)) {
       String item = (mirror.isStale() ? "stale " : "current ") + mirror.snapshot().values().stream()
           .map(entry -> entry.getKey() + "=" + entry.getValue().getText()).sorted().collect(joining(" "));

@@ -7,13 +7,13 @@ import threading
 import time
 from queue import SimpleQueue
 
-from gossip_grpc import Client, ConditionFailedError, GossipError
+from gossip_grpc import Client, ConditionFailedError, GossipError, UnavailableError
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 # With a session, a client that keeps writing stays with an isolated node, so that it can read its own writes.
 client = Client.from_env(sessions=False)
 resources = contextlib.ExitStack()
-registrations, gates = {}, {}
+registrations, gates, mirrors = {}, {}, []
 output_lock = threading.Lock()
 
 
@@ -24,6 +24,8 @@ def call(verb, words, timeout):  # noqa: PLR0912  one case for each verb
             return [] if entry is None else [entry.value]
         case "put", [key, value]:
             client.kv.put(key, value, timeout=timeout)
+        case "peek", [key]:
+            return [mirrors[-1].get(key) or ""]
         case "expire", [key, seconds]:
             client.kv.put(key, "value", ttl=float(seconds), timeout=timeout)
         case "delete", [key]:
@@ -66,8 +68,11 @@ def call(verb, words, timeout):  # noqa: PLR0912  one case for each verb
 
 def mirror(prefix):
     keys, shown = resources.enter_context(client.kv.mirror(prefix, wait=2)), ["stale"]
+    mirrors.append(keys)
     while True:  # a mirror has no callback for its staleness
-        state = ["stale" if keys.problem else "current", *(f"{key}={value}" for key, value in keys.items())]
+        state = ["stale"]
+        with contextlib.suppress(UnavailableError):  # it is not loaded
+            state = ["stale" if keys.problem else "current", *(f"{key}={value}" for key, value in keys.items())]
         if state != shown:
             yield (shown := state)
         time.sleep(0.02)

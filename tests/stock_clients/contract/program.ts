@@ -1,7 +1,7 @@
 // The contract's program in TypeScript. ../contract_programs.py describes the protocol.
 import { createInterface } from "node:readline";
 import { PassThrough } from "node:stream";
-import { Client, type DrainableRegistration, GossipError, type Instance, Receipt } from "gossip-grpc";
+import { Client, type DrainableRegistration, GossipError, type Instance, type Mirror, Receipt } from "gossip-grpc";
 import { ClusterService } from "gossip-grpc/v1/cluster";
 import { KeyValueService } from "gossip-grpc/v1/kv";
 
@@ -13,10 +13,12 @@ const describe = (instances: Instance[]) => instances.map(({ address, port }) =>
 const none = () => [];
 const registrations = new Map<string, DrainableRegistration>();
 const gates = new Map<string, () => void>();
+let lastMirror: Mirror;
 
 const verbs: Record<string, Verb> = {
   get: async ([key], options) => [await client.get(key, options)].filter((value) => value !== undefined),
   put: ([key, value], options) => client.put(key, value, options).then(none),
+  peek: async ([key]) => [lastMirror.get(key) ?? ""],
   expire: ([key, seconds], options) => client.put(key, "value", { ...options, ttl: 1e3 * Number(seconds) }).then(none),
   delete: ([key], options) => client.delete(key, options).then(none),
   create: async ([key, value], options) => [await client.create(key, value, options)],
@@ -45,7 +47,8 @@ const verbs: Record<string, Verb> = {
     for await (const instances of client.watchService(service)) yield describe(instances);
   },
   async *mirror([prefix]) {
-    for await (const { isStale, entries } of client.mirror(prefix).changes()) {
+    lastMirror = client.mirror(prefix);
+    for await (const { isStale, entries } of lastMirror.changes()) {
       yield [isStale ? "stale" : "current", ...[...entries].map(([key, value]) => `${key}=${value}`)];
     }
   },

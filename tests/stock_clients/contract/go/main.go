@@ -12,6 +12,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
@@ -19,6 +20,8 @@ import (
 )
 
 var gates sync.Map
+
+var lastMirror atomic.Pointer[gossip.Mirror]
 
 func main() {
 	client, err := gossip.Connect()
@@ -57,6 +60,8 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		return []string{value}, nil
 	case "put":
 		return nil, client.Put(ctx, name, arguments[1])
+	case "peek":
+		return []string{lastMirror.Load().Get(name).GetValue().GetText()}, nil
 	case "expire":
 		seconds, _ := strconv.ParseFloat(arguments[1], 64)
 		return nil, client.Put(ctx, name, "value", gossip.WithTTL(time.Duration(seconds*1e9)))
@@ -183,6 +188,7 @@ func followMirror(mirror *gossip.Mirror, emit func(...string)) error {
 	if err := mirror.Wait(context.Background()); err != nil {
 		return err
 	}
+	lastMirror.Store(mirror)
 	for last := []string(nil); ; time.Sleep(20 * time.Millisecond) {
 		item := []string{map[bool]string{true: "current", false: "stale"}[mirror.Problem() == nil]}
 		for key, entry := range mirror.Snapshot() {

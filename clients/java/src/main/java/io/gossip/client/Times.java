@@ -2,6 +2,7 @@ package io.gossip.client;
 
 import io.grpc.Deadline;
 import java.time.Duration;
+import java.time.Instant;
 import java.util.concurrent.ThreadLocalRandom;
 import java.util.concurrent.TimeUnit;
 
@@ -17,6 +18,10 @@ final class Times {
 
   static Duration toDuration(com.google.protobuf.Duration duration) {
     return Duration.ofSeconds(duration.getSeconds(), duration.getNanos());
+  }
+
+  static Instant toInstant(com.google.protobuf.Timestamp time) {
+    return Instant.ofEpochSecond(time.getSeconds(), time.getNanos());
   }
 
   static com.google.protobuf.Duration toMessage(Duration duration) {
