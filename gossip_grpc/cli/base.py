@@ -140,7 +140,8 @@ def split_list_option(_: click.Context, __: click.Parameter, given: tuple[str, .
 def fail(*messages: str, code: int = EXIT_FAILURE) -> NoReturn:
     """Print each message as one error line, and exit."""
     for message in messages:
-        click.echo(f"Error: {parsing.escape_controls(' '.join(message.split()))}", err=True)
+        line = " ".join(part.strip(" ") for part in message.strip().split("\n"))  # other spaces may be in a quoted name
+        click.echo(f"Error: {parsing.escape_controls(line)}", err=True)
     raise click.exceptions.Exit(code)
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import os
 import shutil
 import sys
 import time
@@ -76,6 +77,11 @@ _handler_options = combine_options(
 )
 
 
+def _encode_variable(text: str) -> str:
+    """Make a command receive a text as UTF-8, like its payload, whatever this process's locale can encode."""
+    return os.fsdecode(text.replace("\0", "\\0").encode())
+
+
 class HandlerCommand:
     """A user's command. Data reaches it only through its standard input and its environment."""
 
@@ -96,7 +102,7 @@ class HandlerCommand:
         run = CommandRun(
             self._arguments,
             is_silent=False,
-            environ=self._environ | {name: text.replace("\0", "\\0") for name, text in variables.items()},
+            environ=self._environ | {name: _encode_variable(text) for name, text in variables.items()},
             stdin=data.encode() if isinstance(data, str) else data,
             max_output=max_output,
         )

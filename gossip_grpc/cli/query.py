@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import sys
 import time
 from functools import partial
 from typing import IO, TYPE_CHECKING
@@ -78,9 +79,15 @@ def ask(
     ctx.exit(0 if result.ok else EXIT_INCOMPLETE)
 
 
+def _split_lines(text: str) -> list[str]:
+    if sys.stdout.isatty():
+        return text.expandtabs().splitlines()
+    return [show.format_cell(line) for line in text.removesuffix("\n").split("\n")] if text else []
+
+
 def _print_answer(answer: Answer) -> None:
     payload = answer.payload
-    lines = payload.expandtabs().splitlines() if isinstance(payload, str) else [show.format_cell(payload)]
+    lines = _split_lines(payload) if isinstance(payload, str) else [show.format_cell(payload)]
     if not answer.ok:
         lines.append(f"[{answer.status}] {answer.error}")
     click.echo("\n".join(f"{answer.node_id}: {escape_controls(line)}" for line in lines or ["[ok]"]))

@@ -117,8 +117,8 @@ def clear(
 def get(settings: SharedOptions, key: str) -> None:
     """Print the elements of a set, sorted, one per line.
 
-    Bytes are shown as base64:..., and in JSON as {"base64": "..."}. Control characters are escaped, so each element is
-    one line.
+    Bytes are shown as base64:..., and in JSON as {"base64": "..."}. Each element is one line, with control characters
+    and backslashes escaped as `printf %b` reads them.
 
     Examples:
       gossip-grpc set get colours

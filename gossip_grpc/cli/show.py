@@ -8,6 +8,7 @@ whatever text was stored. Bytes are shown in base64.
 from __future__ import annotations
 
 import json
+import re
 import sys
 import textwrap
 from base64 import b64encode
@@ -18,6 +19,8 @@ from typing import TYPE_CHECKING, Literal
 
 import click
 
+from gossip_grpc.common.parsing import escape_controls
+
 if TYPE_CHECKING:
     from gossip_grpc.client import Dot, SyncState
 
@@ -26,6 +29,8 @@ _WIDTH_SAMPLE_ROWS = 1000
 
 _MAX_RESERVED_WIDTH = 30
 """Columns up to this width are never narrowed to make room for the last column."""
+
+_AMBIGUOUS_SPACE = re.compile(r"\A | \Z|(?<= ) ")
 
 STYLES = {
     "alive": "green",
@@ -66,7 +71,7 @@ def print_raw(content: bytes) -> None:
     """Print bytes unchanged, except on a terminal, where stored escape sequences must not be interpreted."""
     if sys.stdout.isatty():
         lines = content.decode(errors="backslashreplace").expandtabs().split("\n")
-        content = "\n".join(map(format_cell, lines)).encode()
+        content = "\n".join(map(escape_controls, lines)).encode()
     stream = sys.stdout.buffer  # with PYTHONUNBUFFERED a single write may take only some bytes, without an error
     rest = memoryview(content)
     while rest:
@@ -102,12 +107,11 @@ def format_count(number: int, thing: str, plural: str = "") -> str:
 
 
 def format_cell(value: str | bytes) -> str:
-    """Format a value as one printable line."""
+    """Format a value as one printable line, from which `printf %b` gets a text back."""
     if isinstance(value, bytes):
         return f"base64:{b64encode(value).decode()}"
-    if value.isprintable():
-        return value
-    return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in value)
+    text = escape_controls(value.replace("\\", "\\\\"))
+    return text.replace(":", "\\x3a", 1) if text.startswith("base64:") else text
 
 
 def format_ranges(ranges: Sequence[tuple[int, int]]) -> str:
@@ -118,7 +122,7 @@ def format_ranges(ranges: Sequence[tuple[int, int]]) -> str:
 
 def print_item(text: str) -> None:
     """Print an item of a list. On a terminal it wraps between words, and in a pipe it stays on one line."""
-    line = f"- {format_cell(text)}"
+    line = f"- {escape_controls(text)}"
     if sys.stdout.isatty():
         import shutil  # noqa: PLC0415  a short command does not need it
 
@@ -166,7 +170,7 @@ def print_table(
 def _print_plain_table(
     columns: Sequence[str], rows: Iterable[Sequence[str]], right: Sequence[str], max_width: int | None = None
 ) -> None:
-    every: Iterator[Sequence[str]] = ([text or "-" for text in row] for row in rows)
+    every: Iterator[Sequence[str]] = ([_delimit_cell(text) for text in row] for row in rows)
     measured = [[name.upper() for name in columns], *islice(every, _WIDTH_SAMPLE_ROWS)]
     widths = [max(map(len, column)) for column in zip(*measured, strict=True)]
     for row in chain(measured, every):
@@ -174,11 +178,16 @@ def _print_plain_table(
             text.rjust(width) if name in right else text.ljust(width)
             for name, text, width in zip(columns, row, widths, strict=True)
         )
-        line = "  ".join(padded).rstrip()
+        line = "  ".join(padded).rstrip(" ")
         if max_width is not None:  # only the last column is cut
             end = max(max_width, len(line) - len(row[-1]) + len(columns[-1]))
             line = line if len(line) <= end else f"{line[: end - 1]}…"
         click.echo(line)
+
+
+def _delimit_cell(text: str) -> str:
+    """Escape what a reader would take for the padding between cells, or for an empty cell."""
+    return "\\x2d" if text == "-" else _AMBIGUOUS_SPACE.sub(r"\\x20", text) or "-"
 
 
 def _print_terminal_table(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable, Iterable
 from pathlib import Path
 
@@ -10,6 +9,7 @@ from jinja2 import Environment, FunctionLoader, StrictUndefined, TemplateSyntaxE
 from jinja2.loaders import split_template_path
 
 from gossip_grpc.cli.base import warn
+from gossip_grpc.cli.template_filters import dump_json, haproxy, nginx, quote
 from gossip_grpc.common import input_files
 
 
@@ -89,7 +89,8 @@ def compile_template(path: Path, functions: Iterable[Callable[..., object]]) -> 
         environment.globals[function.__name__] = function
     environment.tests["none"] = lambda value: value is None or isinstance(value, MissingKey)
     environment.policies["json.dumps_kwargs"] = {"sort_keys": True, "default": _json_default}
-    environment.filters["quote"] = lambda value: shlex.quote(str(value))
+    environment.policies["json.dumps_function"] = dump_json
+    environment.filters.update(quote=quote, nginx=nginx, haproxy=haproxy)
     try:
         return environment.get_template(path.name).render
     except TemplateSyntaxError as error:

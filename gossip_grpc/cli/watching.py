@@ -12,6 +12,7 @@ import click
 
 from gossip_grpc.cli import show, times
 from gossip_grpc.cli.base import combine_options
+from gossip_grpc.common.parsing import escape_json_controls
 from gossip_grpc.errors import GossipError
 
 if TYPE_CHECKING:
@@ -102,9 +103,10 @@ def format_time(at: float | None) -> str:
 
 def format_value(given: str | bytes) -> str:
     """Format a value on one line, truncated on a terminal."""
-    text = (
-        show.format_cell(given) if isinstance(given, bytes) else show.format_cell(json.dumps(given, ensure_ascii=False))
-    )
+    if isinstance(given, bytes):
+        text = show.format_cell(given)
+    else:
+        text = escape_json_controls(json.dumps(given, ensure_ascii=False))
     return f"{text[: _MAX_VALUE_WIDTH - 1]}…" if len(text) > _MAX_VALUE_WIDTH and sys.stdout.isatty() else text
 
 

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from urllib.parse import parse_qsl, urlencode
 
+from gossip_grpc.common.parsing import CONTROLS
+
 CLIENT = "gossip-client"
 """Metadata key. The value is a URL query string with the optional fields `name` and `library`."""
 
@@ -27,4 +29,4 @@ def parse_client(value: str) -> tuple[str, str]:
 
 def printable(text: str) -> str:
     """Truncate untrusted text, and replace the characters that could control a terminal or forge a log line."""
-    return "".join(each if each.isprintable() else "?" for each in text[:MAX_NAME_LENGTH])
+    return CONTROLS.sub("?", text[:MAX_NAME_LENGTH])

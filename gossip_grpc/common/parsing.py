@@ -14,6 +14,12 @@ from math import inf
 
 _QUOTES = {'"': '"', "'": "'", "“": "”"}
 
+CONTROLS = re.compile(r"[\x00-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
+"""Control characters, line separators, bidirectional overrides, and lone surrogates, which UTF-8 cannot encode.
+
+`str.isprintable` would also reject spaces and joiners that ordinary text needs, and depends on Python's version.
+"""
+
 _UNITS = {
     word: parse_duration
     for parse_duration, words in {
@@ -233,11 +239,27 @@ def unknown_name_message(name: str, known: Iterable[str]) -> str:
     return f"unknown name {name[:80]!r}; expected one of {', '.join(known)}"
 
 
+def has_controls(text: str) -> bool:
+    """Whether a text has one of the `CONTROLS`."""
+    return CONTROLS.search(text) is not None
+
+
 def escape_controls(text: str) -> str:
-    """Escape control characters, so that a terminal does not interpret them."""
-    if text.isprintable():
-        return text
-    return "".join(letter if letter.isprintable() else letter.encode("unicode_escape").decode() for letter in text)
+    """Escape control characters as `printf %b` reads them, so that a terminal does not interpret them."""
+
+    def escape(found: re.Match[str]) -> str:
+        return found[0].encode("unicode_escape").decode() if found[0].isascii() else _escape_for_json(found)
+
+    return CONTROLS.sub(escape, text)
+
+
+def escape_json_controls(document: str) -> str:
+    """Escape the control characters that JSON of one line may have, which some readers take for the end of a line."""
+    return CONTROLS.sub(_escape_for_json, document)
+
+
+def _escape_for_json(found: re.Match[str]) -> str:
+    return f"\\u{ord(found[0]):04x}"
 
 
 def _fold_name(word: str) -> str:

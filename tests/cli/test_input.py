@@ -70,7 +70,7 @@ async def test_load_rejects_extreme_json_in_one_short_line(node: Node, field: st
 
 
 async def test_dump_escapes_control_characters_and_keeps_their_value(node: Node) -> None:
-    text = f"é{CONTROLS}\U000e0001"
+    text = f"é{CONTROLS}"
     await node.kv.put(text, text)
     [line] = (await run("kv", "dump", "--address", node.client_address)).stdout.splitlines()
     assert line.isprintable()

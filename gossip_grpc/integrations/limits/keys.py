@@ -7,6 +7,7 @@ from functools import lru_cache
 
 from limits.limits import TIME_TYPES
 
+from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.integrations._long_windows import cap_window
 
 MAX_PLAIN_KEY_BYTES = 384
@@ -19,7 +20,7 @@ MAX_COUNTER_VALUE = 2**63 - 1
 
 def name_counter(prefix: str, key: str) -> str:
     """Return the key of the windowed counter."""
-    if not key.isprintable() or len(key if key.isascii() else key.encode()) > MAX_PLAIN_KEY_BYTES:
+    if has_controls(key) or len(key if key.isascii() else key.encode()) > MAX_PLAIN_KEY_BYTES:
         key = hashlib.sha256(key.encode(errors="surrogatepass")).hexdigest()
     return prefix + key
 

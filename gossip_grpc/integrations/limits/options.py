@@ -14,7 +14,7 @@ from limits.errors import ConfigurationError
 
 import gossip_grpc
 from gossip_grpc import ConfigError, GossipError
-from gossip_grpc.common.parsing import match_choice
+from gossip_grpc.common.parsing import has_controls, match_choice
 from gossip_grpc.common.rate_limit import DEFAULT_LIMITER_TIMEOUT
 from gossip_grpc.integrations.limits.keys import MAX_PREFIX_BYTES
 
@@ -32,7 +32,7 @@ class StorageOptions:
             raise ValueError("the URI must be SCHEME://HOST:PORT[,HOST:PORT][?OPTION=VALUE], without a user or a path")
         self.remaining: dict[str, Any] = dict(parse_qsl(query, keep_blank_values=True)) | options
         self.prefix = str(self.remaining.pop("key_prefix", DEFAULT_KEY_PREFIX))
-        if not (0 < len(self.prefix.encode()) <= MAX_PREFIX_BYTES and self.prefix.isprintable()):
+        if not (0 < len(self.prefix.encode()) <= MAX_PREFIX_BYTES and not has_controls(self.prefix)):
             raise ValueError(f"key_prefix must be 1 to {MAX_PREFIX_BYTES} bytes of printable text")
         self.on_outage = self.remaining.pop("on_outage", "raise")
         # A request that has a fallback need not wait for a node to restart.

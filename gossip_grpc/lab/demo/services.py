@@ -11,6 +11,7 @@ from importlib import resources
 from pathlib import Path
 
 from gossip_grpc.common import input_files
+from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.errors import ConfigError
 
 DEFAULT_FILE = Path("/etc/services")
@@ -103,7 +104,7 @@ def parse_services(content: str, source: str) -> ServiceList:
 def _parse_line(text: str) -> ListedService | None:
     found = _LINE.fullmatch(text)
     # Reject unprintable text, which includes bytes that are not UTF-8.
-    if not found or not text.replace("\t", " ").isprintable():
+    if not found or has_controls(text.replace("\t", " ")):
         return None
     name, port = found["name"], int(found["port"])
     if port > 65535 or len(name.encode()) + len(found["protocol"]) > _MAX_NAME:

@@ -21,7 +21,7 @@ import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 
 from gossip_grpc.common.instance_lists import UNCHECKED
-from gossip_grpc.common.parsing import is_loopback
+from gossip_grpc.common.parsing import CONTROLS, is_loopback
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery.instances import MAX_CAUSE_LENGTH
@@ -159,7 +159,7 @@ async def run_checks(
         except Exception as error:  # noqa: BLE001 - any error counts as a failed check
             failed(error)
             problem = f"{type(error).__name__}: {error}"
-        if verdict.record_result("".join(each if each.isprintable() else " " for each in problem[:MAX_CAUSE_LENGTH])):
+        if verdict.record_result(CONTROLS.sub(" ", problem[:MAX_CAUSE_LENGTH])):
             changed()
         delay = check.interval
         if verdict.is_new:

@@ -25,6 +25,7 @@ from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.common.instance_lists import is_unverified_text
+from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
@@ -126,7 +127,7 @@ def check_port(port: int, field: str = "port") -> int:
 
 def check_zone(zone: str, field: str = "zone") -> str:
     """Return a zone, or raise LocalError unless a node could have it."""
-    if len(zone) > MAX_ZONE_LENGTH or not zone.isprintable():
+    if len(zone) > MAX_ZONE_LENGTH or has_controls(zone):
         raise LocalError(
             f"{field} is {zone[:80]!r}; expected up to {MAX_ZONE_LENGTH} printable characters", field=field
         )
@@ -279,11 +280,7 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
         check_zone(instance.zone)
         if instance.tags != check_tags(instance.tags) or instance.address != check_address(instance.address):
             return None
-        if (
-            instance.health not in _HEALTHS
-            or not instance.cause.isprintable()
-            or len(instance.cause) > MAX_CAUSE_LENGTH
-        ):
+        if instance.health not in _HEALTHS or has_controls(instance.cause) or len(instance.cause) > MAX_CAUSE_LENGTH:
             return None
     except (DecodeError, LocalError):
         return None

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from weakref import WeakSet
 
+from gossip_grpc.common.platforms.children import quote_argument
 from gossip_grpc.common.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_mounted_read_only, sqlite_uri, sync_path
 from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError, NotNowError
@@ -404,7 +405,7 @@ def check_database(
             raise ConfigError(
                 f"{name}: {path} belongs to {field} {found!r}, but this node's is {expected!r}; set {field} to "
                 f"{found!r}, or give this node a directory of its own: to make one with this data, run "
-                f"`gossip-grpc restore {path} --data-dir NEW --{flag} {expected}`"
+                f"`gossip-grpc restore {quote_argument(str(path))} --data-dir NEW --{flag} {expected}`"
             )
     return head
 

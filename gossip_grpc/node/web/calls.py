@@ -524,7 +524,7 @@ def _too_large(size: int, most: int) -> LimitError:
 
 
 def _to_json(message: Message) -> str:
-    return json_format.MessageToJson(message, indent=None, ensure_ascii=False)
+    return parsing.escape_json_controls(json_format.MessageToJson(message, indent=None, ensure_ascii=False))
 
 
 # Headers
@@ -623,7 +623,7 @@ async def send_error(exchange: HttpExchange, error: ProtocolError | _DeadlineExc
         return
     if isinstance(error, LimitError) and error.reason in RETRY_SECONDS:
         exchange.extra_headers.append(("retry-after", str(RETRY_SECONDS[error.reason])))
-    body = json.dumps(_connect_error(status), ensure_ascii=False).encode()
+    body = parsing.escape_json_controls(json.dumps(_connect_error(status), ensure_ascii=False)).encode()
     await exchange.respond(code or CODES.get(status.code, CODES[2])[1], body, [("content-type", "application/json")])
 
 

@@ -10,6 +10,7 @@ import re
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import NamedTuple
 
+from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.common.platforms.unix_sockets import HAS_UNIX_SOCKETS, MAX_SOCKET_PATH, NO_UNIX_SOCKETS
 
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
@@ -30,7 +31,7 @@ def check_socket(text: str) -> None:
     if not HAS_UNIX_SOCKETS:
         raise ValueError(NO_UNIX_SOCKETS)
     path = text.removeprefix(SOCKET)
-    if not path.startswith("/") or path.endswith("/") or path != path.strip() or not path.isprintable():
+    if not path.startswith("/") or path.endswith("/") or path != path.strip() or has_controls(path):
         raise ValueError("the path must be absolute and name a file")
     if len(path.encode()) > MAX_SOCKET_PATH:
         raise ValueError(f"the path has {len(path.encode())} bytes, but the maximum is {MAX_SOCKET_PATH}")

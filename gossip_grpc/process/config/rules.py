@@ -117,8 +117,7 @@ class TextRule:
         if self.is_list and isinstance(value, list | tuple):
             value = ",".join(map(_require_string, value))
         text = self.normalize(_require_string(value))
-        # `isprintable` rejects control characters and lone surrogates, which no message can carry.
-        if not text.isprintable() or not self.accepts(text):
+        if parsing.has_controls(text) or not self.accepts(text):
             raise ValueError
         return text
 
@@ -136,7 +135,7 @@ class DirectoryPath:
     def check(self, value: object) -> object:
         """Reject other types, and text that is unlikely to be a path."""
         text = _require_string(os.fspath(value) if isinstance(value, os.PathLike) else value)
-        if not text.isprintable():
+        if parsing.has_controls(text):
             if re.match("[A-Za-z]:", text):  # such as "C:\temp"
                 raise ValueError("a backslash was read as an escape; double it, or use forward slashes")
             raise ValueError
@@ -301,7 +300,7 @@ class PrefixList:
         if not isinstance(value, str) and "" in value:
             raise ValueError("a prefix is empty")
         for prefix in prefixes:
-            if not prefix.isprintable():
+            if parsing.has_controls(prefix):
                 raise ValueError(f"{format_value(prefix)} is not printable text")
             if prefix != "*" and ("*" in prefix or prefix.startswith("[")):
                 raise ValueError(f"{format_value(prefix)} is a pattern or a list, and not a prefix")
@@ -338,7 +337,7 @@ class Tags:
             raise ValueError(f"its type is {type(value).__name__}")
         for name, content in value.items():
             for text in (name, content):
-                if not isinstance(text, str) or not text.isprintable():
+                if not isinstance(text, str) or parsing.has_controls(text):
                     raise ValueError(f"{format_value(text)} is not printable text")
             if not name or "=" in name:
                 raise ValueError(f"{format_value(name)} is not a valid tag name")

@@ -24,6 +24,7 @@ from functools import cache, partialmethod
 from sys import modules
 from typing import TYPE_CHECKING, Any, cast
 
+from gossip_grpc.common.parsing import escape_controls, has_controls
 from gossip_grpc.process.runtime.log_writer import LogWriter
 
 if TYPE_CHECKING:
@@ -335,7 +336,7 @@ def _render_fields(event: Mapping[str, Plain]) -> str:
     """Render an event's name and fields."""
     text = str(event["event"])
     fields = "".join(f" {_quote_value(name)}={_quote_value(value)}" for name, value in list(event.items())[3:])
-    return f"{_quote_value(text) if '=' in text else _escape_text(text)}{fields}"
+    return f"{_quote_value(text) if '=' in text else escape_controls(text)}{fields}"
 
 
 def _render_coloured(event: Mapping[str, Plain]) -> str:
@@ -346,14 +347,7 @@ def _render_coloured(event: Mapping[str, Plain]) -> str:
 
 def _quote_value(value: Plain) -> str:
     text = value if isinstance(value, str) else json.dumps(value)
-    if text.isprintable() and text and not any(mark in text for mark in ' "='):
+    if text and not has_controls(text) and not any(mark in text for mark in ' "='):
         return text
-    inner = _escape_text(text.replace("\\", "\\\\").replace('"', '\\"'))
+    inner = escape_controls(text.replace("\\", "\\\\").replace('"', '\\"'))
     return f'"{inner}"'
-
-
-def _escape_text(text: str) -> str:
-    """Escape control characters, line breaks and bidirectional marks."""
-    if text.isprintable():
-        return text
-    return "".join(mark if mark.isprintable() else mark.encode("unicode_escape").decode() for mark in text)

@@ -16,6 +16,7 @@ from enum import StrEnum
 from typing import Any
 
 from gossip_grpc.common import input_files, parsing
+from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.common.platforms.permissions import permission_bits
 from gossip_grpc.errors import ConfigError
 
@@ -211,7 +212,7 @@ def format_entry(name: str, token: str, role: Role, prefixes: Mapping[str, Seque
 
 def _quote_toml(text: str) -> str:
     """Quote text as a TOML basic string."""
-    escaped = "".join(f"\\U{ord(each):08x}" if each in '"\\' or not each.isprintable() else each for each in text)
+    escaped = "".join(f"\\U{ord(each):08x}" if each in '"\\' or has_controls(each) else each for each in text)
     return f'"{escaped}"'
 
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from urllib.parse import quote
 
 import grpc
 from google.protobuf.any_pb2 import Any as AnyMessage
@@ -88,18 +89,34 @@ RETRY_SECONDS = {
 """The retry delay in seconds for each retryable reason. Sent as google.rpc.RetryInfo."""
 
 MESSAGE_BYTES = 1000
-"""Maximum length of an error message.
+"""Maximum length of an error message, which may quote arbitrarily long input."""
 
-It appears two or three times in the trailers, which many clients limit to 8 KiB.
+METADATA_BYTES = 1200
+"""Maximum length of a value in an error's metadata. Only a key can be longer."""
+
+TRAILER_BYTES = 3500
+"""Maximum encoded size of an error's message and details, which leaves room for the other headers in 4 KiB.
+
+That is nginx's default buffer. It takes a larger response for a failure of the node.
 """
 
 
 def status_of(error: ProtocolError) -> RpcStatus:
     """Return the google.rpc.Status of an error: ErrorInfo, plus BadRequest and RetryInfo where they apply."""
-    message = _clip_message(str(error))
-    details: list[Message] = [ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=error.metadata)]
+    for divisor in (1, 2, 4, 8):
+        status = _build_status(error, MESSAGE_BYTES // divisor)
+        # gRPC sends the message percent-encoded, and the whole status again in base64.
+        if len(quote(status.message, safe=" ")) + status.ByteSize() * 4 // 3 <= TRAILER_BYTES:
+            break
+    return status
+
+
+def _build_status(error: ProtocolError, message_bytes: int) -> RpcStatus:
+    message = _clip(str(error), message_bytes)
+    metadata = {name: _clip(text, METADATA_BYTES) for name, text in error.metadata.items()}
+    details: list[Message] = [ErrorInfo(reason=error.reason, domain=DOMAIN, metadata=metadata)]
     if error.field:
-        violation = BadRequest.FieldViolation(field=error.field, description=message)
+        violation = BadRequest.FieldViolation(field=_clip(error.field, message_bytes), description=message)
         details.append(BadRequest(field_violations=[violation]))
     if seconds := RETRY_SECONDS.get(error.reason, error.retry_after):
         retry = RetryInfo()
@@ -130,7 +147,6 @@ def code_of(error: BaseException) -> grpc.StatusCode:
     return grpc.StatusCode.CANCELLED if isinstance(error, asyncio.CancelledError) else grpc.StatusCode.INTERNAL
 
 
-def _clip_message(text: str) -> str:
-    """Truncate an error message, which may quote arbitrarily long input."""
+def _clip(text: str, max_bytes: int) -> str:
     raw = text.encode(errors="replace")
-    return text if len(raw) <= MESSAGE_BYTES else raw[: MESSAGE_BYTES - 3].decode(errors="ignore") + "..."
+    return text if len(raw) <= max_bytes else raw[: max_bytes - 3].decode(errors="ignore") + "..."
