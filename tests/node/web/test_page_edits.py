@@ -74,7 +74,7 @@ async def test_a_member_is_removed_only_after_a_confirmation(page):
 async def test_save_keeps_the_expiry_the_binding_and_the_line_endings_despite_a_wrong_browser_clock(page, node):
     await page.clock.set_system_time(time.time() + 1_800)
     await node.kv.put("a\nb", "x\r\ny", ttl=3_600, node_bound=True)
-    await open_dialog(page, node, "keys", "a b")
+    await open_dialog(page, node, "keys", r'"a\nb"')
     await node.kv.put("a\nb", "x\r\ny", ttl=7_200, node_bound=True)  # a renewal is no conflict
     renewed = await node.kv.get("a\nb")
     await page.get_by_label("Value").fill("x\nz")

@@ -55,16 +55,13 @@ async def test_a_word_is_found_in_every_folder_and_in_a_later_key(page, node):
     await page.get_by_text("3 folders").wait_for()
 
 
-async def test_a_node_that_ignores_the_separator_is_reported(page, node):
-    await page.route("**/gossip.v1.KeyValueService/List", lambda route: route.fulfill(json={}))
-    await page.goto(f"http://{node.http_address}/#keys")
-    await page.get_by_text("Upgrade that node").wait_for()
-
-
-async def test_json_is_indented_and_saved_unchanged_unless_it_was_edited(page, node):
+async def test_json_is_validated_and_indented_only_on_request(page, node):
     await node.kv.put("settings", COMPACT)
     await open_dialog(page, node, "keys", "settings")
+    assert await page.get_by_label("Value").input_value() == COMPACT
+    await click(page, "Indent")
     assert await page.get_by_label("Value").input_value() == INDENTED
+    await page.get_by_label("Value").fill(COMPACT)
     await page.get_by_label("TTL in seconds").fill("3600")
     await click(page, "Save")
     await wait_closed(page)
@@ -75,7 +72,7 @@ async def test_json_is_indented_and_saved_unchanged_unless_it_was_edited(page, n
     await page.get_by_label("Value").fill('{"a":1,}')
     await page.get_by_text("Not valid JSON:").wait_for()
     await click(page, "Save")
-    await answer(page, "no longer valid JSON", "Cancel")
+    await answer(page, "not valid JSON", "Cancel")
     assert (await node.kv.get("settings")).value == COMPACT
     await page.get_by_label("Value").fill('{"a":[1]}')
     await click(page, "Indent")

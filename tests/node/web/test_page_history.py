@@ -60,4 +60,4 @@ async def test_changes_show_the_time_zone_and_keep_restore_in_view_beside_a_long
         assert (await row.locator(".value").bounding_box())["width"] > 150
         assert (await button.bounding_box())["x"] < page.viewport_size["width"] - 140
         await button.click()
-        await page.get_by_text("This version had a TTL").wait_for()
+        await page.get_by_text("It expires at").wait_for()

@@ -3,8 +3,12 @@
 
 const TOKEN = "gossip-grpc token";
 
+const CALL_TIMEOUT = 15000; // milliseconds
+export const NO_RESPONSE = "The node is not responding.";
+
 let clockOffset = 0;
 
+// An error that the node has sent. If it has not responded, the error has no code.
 export class CallError extends Error {
   constructor(code, message, reason = "") {
     super(message);
@@ -13,7 +17,13 @@ export class CallError extends Error {
   }
 }
 
-export const setToken = (token) => sessionStorage.setItem(TOKEN, token);
+// A token from a chat or a document may have gained quotes, with which no request could be sent.
+export function setToken(text) {
+  const token = text.replace(/^[\s"'“”‘’]+|[\s"'“”‘’]+$/g, "");
+  if (!/^[!-~]+$/.test(token)) throw new CallError("invalid_argument", "A token is one word of ASCII characters. Copy it again.");
+  sessionStorage.setItem(TOKEN, token);
+}
+
 export const hasToken = () => Boolean(sessionStorage.getItem(TOKEN));
 export const forgetToken = () => sessionStorage.removeItem(TOKEN);
 
@@ -30,6 +40,7 @@ async function failure(response) {
     const { code, message, details = [] } = JSON.parse(text);
     return new CallError(code, message, details.find(({ type }) => type === "google.rpc.ErrorInfo")?.debug.reason);
   } catch {
+    if (response.status >= 502) return new Error(NO_RESPONSE); // a proxy's own page
     return new CallError(response.status === 401 ? "unauthenticated" : "unknown", text.trim() || response.statusText);
   }
 }
@@ -37,15 +48,22 @@ async function failure(response) {
 // The node's wall clock, in Unix milliseconds. The browser's own clock may be wrong, which would change a TTL.
 export const nodeTime = () => Date.now() + clockOffset;
 
-export async function ask(path, request, signal) {
+export async function ask(path, request, signal, timeout = CALL_TIMEOUT) {
   const sent = Date.now();
-  const response = await post(path, request, signal);
-  // The header has whole seconds. The offset is the smallest one that agrees with it.
-  const date = Date.parse(response.headers.get("date"));
-  if (date) clockOffset = Math.min(Math.max(0, date - Date.now()), date + 1000 - sent);
-  if (!response.ok) throw await failure(response);
-  return response.json();
+  try {
+    const response = await post(path, request, AbortSignal.any([signal, AbortSignal.timeout(timeout)].filter(Boolean)));
+    // The header has whole seconds. The offset is the smallest one that agrees with it.
+    const date = Date.parse(response.headers.get("date"));
+    if (date) clockOffset = Math.min(Math.max(0, date - Date.now()), date + 1000 - sent);
+    if (!response.ok) throw await failure(response);
+    return await response.json();
+  } catch (error) {
+    signal?.throwIfAborted();
+    throw error instanceof CallError ? error : new Error(NO_RESPONSE);
+  }
 }
+
+export const requestId = () => crypto.randomUUID?.() ?? `${Math.random()}`;
 
 export const call = (service, method, request = {}, signal) =>
   ask(`gossip.v1.${service}Service/${method}`, request, signal);

@@ -3,6 +3,7 @@
 import { ask, call } from "./api.js";
 import { confirm } from "./dialog.js";
 import { clock, duration, h, plural, reconcile, show, size } from "./dom.js";
+import { track } from "./results.js";
 import { Ring } from "./ring.js";
 import { setOptions } from "./route.js";
 import { Trends } from "./trends.js";
@@ -233,7 +234,7 @@ export class Cluster {
         gone && act("Remove member", async () => {
           const risk = "Do this only if it has stopped for good. Otherwise both sides of a partition can have a majority.";
           if (!(await confirm(`Remove the member “${name}” from all nodes?`, "Remove", risk))) return "";
-          await call("Cluster", "ForgetMember", { nodeId: name });
+          await track(call("Cluster", "ForgetMember", { nodeId: name }), `Removed the member “${name}”.`);
           return "removed from all nodes";
         }),
         outcome,

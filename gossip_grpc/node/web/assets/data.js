@@ -1,31 +1,31 @@
 // The views of keys, counters and sets. A dialog takes an existing key from its item, because a text field drops newlines.
 
-import { call, CallError, nodeTime } from "./api.js";
+import { call, nodeTime, requestId } from "./api.js";
 import { confirm, dialog, input } from "./dialog.js";
 import { duration, h, plural, show as fill } from "./dom.js";
-import { openHistory, writeTime } from "./history.js";
+import { hasHistory, openHistory, writeTime } from "./history.js";
 import { findJsonError, indentJson, isJsonDocument, looksLikeJson } from "./json.js";
+import { describeFailure, notify, track } from "./results.js";
 import { linkTo, setOptions } from "./route.js";
 import { MAX_PAGE_SIZE, PAGE, paced, PrefixTable } from "./table.js";
+import { describeValue, quoted, readText, restoreLineEndings, toBase64, visible } from "./text.js";
 
 const LONG = 160; // characters of a value in the table
+const ELEMENTS_PAGE = 500;
 const MIN_TTL = 0.001; // seconds
 const SEARCHED_KEYS = 200000; // that a search for a word loads, at first and with each request for more
 const MAX_SEARCH_IDLE = 60000; // milliseconds between reloads of those keys, while the data changes
 const SEPARATORS = { "/": "Folders by /", ":": "Folders by :", ".": "Folders by .", none: "No folders" };
 
-const text = (value) => {
-  if (value?.data === undefined) return value?.text ?? "";
-  return `${plural(atob(value.data).length, "byte")}: ${value.data}`;
-};
 const short = (value) => (value.length > LONG ? `${value.slice(0, LONG)}…` : value);
 const seconds = (properties) => input({ type: "number", min: 0.001, step: "any", ...properties });
 const secondsLeft = (entry) => (entry?.expireTime ? Math.max((Date.parse(entry.expireTime) - nodeTime()) / 1000, MIN_TTL) : null);
+const describeExpiry = (entry) => `in ${duration(secondsLeft(entry))}`;
 const NO_UNDO = "This applies to all nodes, and cannot be undone.";
 
-async function readEntry(key) {
+async function readEntry(key, signal) {
   try {
-    return (await call("KeyValue", "Get", { key })).entry;
+    return (await call("KeyValue", "Get", { key }, signal)).entry;
   } catch (error) {
     if (error.code === "not_found") return undefined;
     throw error;
@@ -35,29 +35,45 @@ async function readEntry(key) {
 const hasSameValue = (a, b) => JSON.stringify(a?.value) === JSON.stringify(b?.value);
 
 // Changes a key only while it has a value that the user has seen, and otherwise asks. `change` receives the key's current
-// entry, and returns a put, or null to delete the key. Returns false if the user cancels.
-async function changeKey(key, seen, verb, change) {
+// entry, and returns a put, or null to delete the key. Returns false if the user cancels. No change is
+// sent once `signal` has aborted.
+async function changeKey(key, seen, verb, change, signal) {
+  let mayBind = false;
   for (;;) {
-    const current = await readEntry(key);
+    const current = await readEntry(key, signal);
     if (!hasSameValue(current, seen)) {
       const details = current
-        ? [`Its value, written by ${current.dot.origin.nodeId}, is now:`, h("pre", {}, text(current.value))]
+        ? [`Its value, written by ${current.dot.origin.nodeId}, is now:`, h("pre", {}, describeValue(current.value))]
         : ["It was deleted, or it has expired."];
-      if (!(await confirm(`“${key}” ${seen ? "has changed since you opened it" : "already exists"}`, verb, ...details))) return false;
+      if (!(await confirm(`${quoted(key)} ${seen ? "has changed since you opened it" : "already exists"}`, verb, ...details))) return false;
       seen = current;
-    } else if (await tryChange(key, current, change(current))) {
-      return true;
+      continue;
     }
+    const put = change(current);
+    if (put?.nodeBound && current?.nodeBound && !mayBind) {
+      mayBind = await mayRebind(current, signal);
+      if (!mayBind) return false;
+      continue; // the value may have changed during the question
+    }
+    const result = await tryChange(key, current, put);
+    if (result) return result;
   }
+}
+
+// A write binds a value to this page's node, so that it would outlive the node that it belongs to.
+async function mayRebind({ key, dot }, signal) {
+  const [owner, { nodeId }] = [dot.origin.nodeId, await call("Cluster", "GetStatus", {}, signal)];
+  const effect = `Saving binds it to ${nodeId} instead, so it stays when ${owner} stops. To avoid that, edit it in the web UI of ${owner}.`;
+  return owner === nodeId || confirm(`${quoted(key)} is bound to the node ${owner}`, `Bind to ${nodeId}`, effect);
 }
 
 // Returns false if the key no longer has the entry `current`.
 async function tryChange(key, current, put) {
-  const writeUnchecked = () => call("KeyValue", put ? "Put" : "Delete", { key, ...put });
+  const writeUnchecked = () => call("KeyValue", put ? "Put" : "Delete", { key, ...put, expireTime: undefined });
   if (put?.nodeBound) return writeUnchecked(); // only this node can bind a value to itself
   const conditions = [current ? { key, dot: current.dot } : { key, absent: true }];
   try {
-    return await call("KeyValue", "Apply", { conditions, ...(put ? { puts: [{ key, value: put.value, ttl: put.ttl }] } : { deletes: [key] }) });
+    return await call("KeyValue", "Apply", { conditions, ...(put ? { puts: [{ key, ...put, nodeBound: undefined }] } : { deletes: [key] }) });
   } catch (error) {
     if (error.reason === "CONDITION_FAILED") return false;
     const risk = "Without the check, a change that somebody else has just made can be overwritten.";
@@ -68,18 +84,15 @@ async function tryChange(key, current, put) {
   }
 }
 
-// A text area turns each line ending into LF.
-function restoreLineEndings(edited, original = "") {
-  if (edited === original.replace(/\r\n?/g, "\n")) return original;
-  return original.includes("\r\n") ? edited.replaceAll("\n", "\r\n") : edited;
-}
+// The fields of a put that end when an entry or a version ends.
+const keepExpiry = (entry) => entry.expireTime && { expireTime: entry.expireTime, ttl: `${secondsLeft(entry).toFixed(3)}s` };
 
 // A text area for a value, and the line below it that validates JSON. `read` returns the original unless it was edited.
 function makeValueEditor(original) {
   const wasJson = isJsonDocument(original);
   const area = h("textarea", { spellcheck: "false", oninput: () => validate() });
-  area.value = wasJson && !original.trim().includes("\n") ? indentJson(original) : original;
-  area.rows = Math.max(area.value.split("\n", innerHeight / 60).length, 6); // leaves room for the buttons
+  area.value = original;
+  area.rows = Math.min(Math.max(area.value.split("\n", 100).length, original.length / 60, 6), innerHeight / 60); // leaves room for the buttons
   const shown = area.value;
   const verdict = h("span", { role: "status" });
   const indent = h("button", { type: "button", onclick: () => { area.value = indentJson(area.value); } }, "Indent");
@@ -96,7 +109,7 @@ function makeValueEditor(original) {
     area,
     status,
     read: () => (area.value === shown ? original : restoreLineEndings(area.value, original)),
-    findNewError: () => wasJson && findJsonError(area.value),
+    findNewError: () => (wasJson || (looksLikeJson(area.value) && !looksLikeJson(original))) && findJsonError(area.value),
   };
 }
 
@@ -119,12 +132,20 @@ export class Keys extends PrefixTable {
     this.showPath();
   }
 
+  // A TTL runs down without any write.
+  start(signal) {
+    const timer = setInterval(() => {
+      for (const cell of this.body.querySelectorAll("time")) cell.textContent = describeExpiry({ expireTime: cell.dateTime });
+    }, 1000);
+    signal.addEventListener("abort", () => clearInterval(timer));
+  }
+
   get separator() {
     return this.folders.value === "none" ? "" : this.folders.value;
   }
 
   linkToFolder(prefix, name, properties) {
-    return h("a", { href: linkTo("keys", { q: prefix, folders: this.separator !== "/" && this.folders.value }), ...properties }, name);
+    return h("a", { href: linkTo("keys", { q: prefix, folders: this.separator !== "/" && this.folders.value }), ...properties }, visible(name));
   }
 
   showPath() {
@@ -197,8 +218,30 @@ export class Keys extends PrefixTable {
     return [folders && plural(folders, "folder"), keys && plural(keys, "key")].filter(Boolean).join(" and ");
   }
 
-  historyButton(view, { key } = {}) {
-    return h("button", { type: "button", onclick: () => openHistory(key ?? this.query, (made) => this.write(made), view) }, view);
+  // A folder has no history of its own, so its button shows all changes of its keys.
+  historyButton(view) {
+    const isFolder = () => view === "History" && this.separator && this.query.endsWith(this.separator);
+    const onclick = () => (isFolder() ? this.showHistory(this.query, "Changes", { period: 0 }) : this.showHistory(this.query, view));
+    return h("button", { type: "button", onclick }, view);
+  }
+
+  showHistory(key, view, { onRestored, ...options } = {}) {
+    const restore = async (version, seen, signal) => {
+      const put = () => (version.isDelete ? null : { value: version.value, ...keepExpiry(version) });
+      const result = await this.changeKey(version.key, seen, "Restore anyway", put, signal, `Restored ${quoted(version.key)}.`);
+      if (result) onRestored?.();
+      return result;
+    };
+    return openHistory(key, restore, view, options);
+  }
+
+  async changeKey(key, seen, verb, change, signal, done, action) {
+    const result = await this.write(changeKey(key, seen, verb, change, signal)).catch((error) => {
+      if (signal.aborted && error !== signal.reason) notify(describeFailure(error), { isFailure: true }); // its dialog is gone
+      throw error;
+    });
+    if (result) notify(done, { action });
+    return result;
   }
 
   // Each refresh reads all pages again, so large values must not make it read hundreds of megabytes.
@@ -215,10 +258,10 @@ export class Keys extends PrefixTable {
   row(entry) {
     const { key, value, dot, clock, nodeBound } = entry;
     if (entry.isFolder) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, this.linkToFolder(key, key, { class: "folder" })));
-    if (!dot) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, h("button", { class: "link", onclick: () => this.openKey(key) }, key)));
-    const left = secondsLeft(entry);
-    const ends = [left && `in ${duration(left)}`, nodeBound && "with its node"].filter(Boolean).join(", ");
-    return h("tr", {}, this.opener(entry), h("td", { class: "value" }, h("span", { class: "clamped" }, short(text(value)))),
+    if (!dot) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, h("button", { class: "link", onclick: () => this.openKey(key) }, visible(key))));
+    const left = entry.expireTime && h("time", { datetime: entry.expireTime }, describeExpiry(entry));
+    const ends = [left, left && nodeBound && ", ", nodeBound && "with its node"];
+    return h("tr", {}, this.opener(entry), h("td", { class: "value" }, h("span", { class: "clamped" }, short(describeValue(value)))),
       h("td", {}, h("span", { class: "clamped writer", title: dot.origin.nodeId }, dot.origin.nodeId)), h("td", {}, writeTime(clock)), h("td", {}, ends));
   }
 
@@ -226,48 +269,66 @@ export class Keys extends PrefixTable {
     try {
       const entry = await readEntry(key);
       if (entry) this.edit(entry);
-      else this.note.textContent = `“${key}” was deleted, or it has expired.`;
+      else notify(`${quoted(key)} was deleted, or it has expired.`, { isFailure: true });
     } catch (error) {
-      this.note.textContent = error.message;
+      notify(error.message, { isFailure: true });
     }
   }
 
   edit(entry) {
-    const key = input({ value: entry?.key ?? this.query, required: true, readonly: Boolean(entry) });
-    const bytes = entry?.value.data !== undefined;
-    const editor = makeValueEditor(bytes ? entry.value.data : text(entry?.value));
+    const key = input({ value: entry ? visible(entry.key) : this.query, required: true, readonly: Boolean(entry) });
+    const [isBytes, text] = [entry?.value.data !== undefined, readText(entry?.value)];
+    const editor = makeValueEditor(text ?? entry.value.data);
     const value = editor.area;
+    const readValue = () => {
+      if (!isBytes) return { text: editor.read() };
+      return { data: text === null ? editor.read().replace(/\s/g, "") : toBase64(editor.read()) };
+    };
     const shownTtl = entry?.expireTime ? String(Math.ceil(secondsLeft(entry))) : "";
-    const write = (given) => this.write(changeKey(entry?.key ?? given.key, entry, "Overwrite", (current) => {
+    const buildPut = (given, current) => {
       // A field that the user has not changed keeps the key's current state, which its writer may have renewed.
       const kept = entry && current;
-      const ttl = kept && given.ttl === shownTtl ? secondsLeft(kept) : Number(given.ttl);
       return {
-        value: bytes ? { data: given.value } : { text: editor.read() },
+        value: readValue(),
         nodeBound: kept && given.nodeBound === Boolean(entry.nodeBound) ? kept.nodeBound : given.nodeBound,
-        ...(ttl && { ttl: `${ttl.toFixed(3)}s` }),
+        ...(kept && given.ttl === shownTtl ? keepExpiry(kept) : given.ttl && { ttl: `${Number(given.ttl).toFixed(3)}s` }),
       };
-    }));
-    const save = async (given) => {
-      const error = editor.findNewError();
-      return (!error || (await confirm("The value is no longer valid JSON", "Save anyway", error))) && write(given);
     };
-    const remove = async () =>
-      (await confirm(`Delete the key “${entry.key}”?`, "Delete", NO_UNDO)) && this.write(changeKey(entry.key, entry, "Delete anyway", () => null));
-    dialog(entry ? "Edit a key" : "New key", [
+    const save = async (given, signal) => {
+      if (entry && !opened.isEdited()) return notify("Nothing was edited, so nothing was written.");
+      const [name, error] = [entry?.key ?? given.key, editor.findNewError()];
+      if (error && !(await confirm("The value is not valid JSON", "Save anyway", error))) return false;
+      return this.changeKey(name, entry, "Overwrite", (current) => buildPut(given, current), signal, `Saved ${quoted(name)}.`);
+    };
+    const remove = async (_, signal) => {
+      const canUndo = await hasHistory(entry.key, signal);
+      const effect = canUndo ? "This applies to all nodes. You can restore the value from the key's history." : NO_UNDO;
+      if (!(await confirm(`Delete the key ${quoted(entry.key)}?`, "Delete", effect))) return false;
+      const wayBack = canUndo && h("button", { onclick: () => this.showHistory(entry.key, "History") }, "Restore…");
+      return this.changeKey(entry.key, entry, "Delete anyway", () => null, signal, `Deleted ${quoted(entry.key)}.`, wayBack);
+    };
+    const showHistory = () => {
+      const onRestored = () => {
+        if (opened.isEdited()) return; // saving that edit asks first
+        opened.close();
+        history.onclose = () => this.openKey(entry.key);
+      };
+      const history = this.showHistory(entry.key, "History", { onRestored });
+    };
+    const label = isBytes ? `Value (bytes, as ${text === null ? "base64" : "text"})` : "Value";
+    const binding = `Hide it while ${entry?.nodeBound ? `its node, ${entry.dot.origin.nodeId},` : "this node"} is down`;
+    const opened = dialog(entry ? "Edit a key" : "New key", [
       { name: "key", label: "Key", input: key },
-      { name: "value", label: bytes ? "Value (bytes, as base64)" : "Value", input: value },
+      { name: "value", label, input: value },
       { name: "ttl", label: `TTL in seconds${shownTtl && " (unchanged, it keeps the expiry time)"}`, input: seconds({ value: shownTtl, placeholder: "never" }) },
-      { name: "nodeBound", label: "Hide it while this node is down", input: input({ type: "checkbox", checked: Boolean(entry?.nodeBound) }) },
+      { name: "nodeBound", label: binding, input: input({ type: "checkbox", checked: Boolean(entry?.nodeBound) }) },
     ], [{ name: "Save", work: save }, ...(entry ? [{ name: "Delete", work: remove }] : [])]);
     value.parentElement.after(editor.status);
-    if (entry) value.form.querySelector(".danger").before(this.historyButton("History", entry));
+    if (entry) value.form.querySelector(".danger").before(h("button", { type: "button", onclick: showHistory }, "History"));
     if (entry) value.setSelectionRange(0, 0); // otherwise a long value is scrolled to its end
     (entry ? value : key).focus();
   }
 }
-
-const requestId = () => crypto.randomUUID?.() ?? `${Math.random()}`;
 
 // Permanent counters, or those of one window once the user has entered a window length.
 export class Counters extends PrefixTable {
@@ -307,23 +368,24 @@ export class Counters extends PrefixTable {
     return { items: counters.map((counter) => ({ ...counter, isPast: selection?.ago > 0 })), next: nextPageToken };
   }
 
-  change(method, request) {
-    return this.write(call("Counter", method, request));
+  change(method, request, done) {
+    return this.write(track(call("Counter", method, request), `${done} ${quoted(request.key)}.`));
   }
 
   add(key, amount, keep = "") {
     const request = { key, amount: String(amount), requestId: requestId() };
-    if (!this.selection) return this.change("Add", request);
-    return this.change("AddWindow", { ...request, window: this.selection.window, ...(keep && { keep: `${keep}s` }) });
+    if (!this.selection) return this.change("Add", request, `Added ${amount} to`);
+    return this.change("AddWindow", { ...request, window: this.selection.window, ...(keep && { keep: `${keep}s` }) }, `Added ${amount} to`);
   }
 
   row(counter) {
     const { key, value = "0", isPast } = counter;
-    const step = (amount, name) => h("button", { "aria-label": `${name} ${key}`, onclick: () => this.add(key, amount).catch((error) => { this.summary.textContent = error.message; }) }, amount > 0 ? "+1" : "−1");
+    const isReported = () => {};
+    const step = (amount, name) => h("button", { "aria-label": `${name} ${visible(key)}`, onclick: () => this.add(key, amount).catch(isReported) }, amount > 0 ? "+1" : "−1");
     return h(
       "tr",
       {},
-      isPast ? h("th", { scope: "row" }, key) : this.opener(counter),
+      isPast ? h("th", { scope: "row" }, visible(key)) : this.opener(counter),
       h("td", { class: "number" }, BigInt(value).toLocaleString("en")),
       h("td", { class: "steps" }, !isPast && [step(-1, "Subtract one from"), step(1, "Add one to")]),
     );
@@ -331,7 +393,7 @@ export class Counters extends PrefixTable {
 
   edit(counter) {
     const window = this.selection?.window;
-    const key = input({ value: counter?.key ?? this.query, required: true, readonly: Boolean(counter) });
+    const key = input({ value: counter ? visible(counter.key) : this.query, required: true, readonly: Boolean(counter) });
     const amount = input({ value: 1, required: true, pattern: "-?[0-9]+", inputmode: "numeric" });
     const fields = [
       { name: "key", label: "Counter", input: key },
@@ -339,10 +401,15 @@ export class Counters extends PrefixTable {
     ];
     if (window) fields.push({ name: "keep", label: "Seconds to keep the window after its end", input: seconds({ min: 0, placeholder: "one window" }) });
     const actions = [{ name: "Add", work: (given) => this.add(counter?.key ?? given.key, given.amount, given.keep) }];
-    const confirmed = (verb, method, request) => async () =>
-      (await confirm(`${verb} the counter “${counter.key}”?`, verb, NO_UNDO)) && this.change(method, { key: counter.key, ...request });
-    if (counter) actions.push({ name: "Reset to 0", work: confirmed("Reset", window ? "ResetWindow" : "Reset", { window }) });
-    if (counter && !window) actions.push({ name: "Delete", work: confirmed("Delete", "Delete") });
+    // Counters have no conditional write, so the question shows the latest value.
+    const confirmed = (verb, done) => async (_, signal) => {
+      const [suffix, request] = [window ? "Window" : "", { key: counter.key, window }];
+      const { value = "0" } = (await call("Counter", `Get${suffix}`, request, signal)).counter ?? {};
+      const state = `Its value is now ${BigInt(value).toLocaleString("en")}.`;
+      return (await confirm(`${verb} the counter ${quoted(counter.key)}?`, verb, state, NO_UNDO)) && this.change(verb + suffix, request, done);
+    };
+    if (counter) actions.push({ name: "Reset to 0", work: confirmed("Reset", "Reset") });
+    if (counter && !window) actions.push({ name: "Delete", work: confirmed("Delete", "Deleted") });
     dialog(counter ? "Change a counter" : "New counter", fields, actions, window ? `Increments go to the current window of ${this.window.value} s.` : "");
     (counter ? amount : key).select();
   }
@@ -382,39 +449,52 @@ export class Sets extends PrefixTable {
   }
 
   edit(set) {
-    const key = input({ value: set?.key ?? this.query, required: true, readonly: Boolean(set) });
+    const key = input({ value: set ? visible(set.key) : this.query, required: true, readonly: Boolean(set) });
     const element = input({ placeholder: "a new element" });
     const elements = h("ul", { class: "elements" });
-    const remove = async (value) => {
-      if (!(await confirm(`Remove “${short(text(value))}” from the set “${set.key}”?`, "Remove", NO_UNDO))) return false;
-      await this.write(call("Set", "Remove", { key: set.key, elements: [value] }));
-      return show();
-    };
-    const show = async () => {
-      const { elements: found = [], size = "0" } = await call("Set", "Get", { key: set.key, pageSize: 500 });
-      elements.replaceChildren(
-        ...found.map((value) => h("li", {}, h("span", {}, short(text(value))), h("button", {
-          type: "button", "aria-label": `Remove ${short(text(value))}`,
-          onclick: () => opened.run(() => remove(value)),
-        }, "×"))),
-        ...(Number(size) > found.length ? [h("li", {}, `and ${Number(size) - found.length} more`)] : []),
-      );
+    const more = h("button", { type: "button", hidden: true, onclick: () => opened.run(() => show(nextPage)) });
+    let [nextPage, size] = ["", 0];
+    const showRest = () => {
+      more.hidden = !nextPage;
+      more.textContent = `Show more (${elements.children.length.toLocaleString("en")} of ${size.toLocaleString("en")})`;
       return false; // the dialog stays open
+    };
+    const remove = async (value, item) => {
+      const name = describeValue(value, visible);
+      const whole = name.length > LONG && h("pre", {}, name);
+      if (!(await confirm(`Remove “${short(name)}” from the set ${quoted(set.key)}?`, "Remove", whole, NO_UNDO))) return false;
+      await this.write(track(call("Set", "Remove", { key: set.key, elements: [value] }), `Removed “${short(name)}”.`));
+      item.remove();
+      size -= 1;
+      return showRest();
+    };
+    const listElement = (value) => {
+      const name = describeValue(value, visible);
+      const onclick = () => opened.run(() => remove(value, item));
+      const item = h("li", {}, h("span", {}, name), h("button", { type: "button", "aria-label": `Remove ${short(name)}`, onclick }, "×"));
+      return item;
+    };
+    const show = async (pageToken) => {
+      const page = await call("Set", "Get", { key: set.key, pageSize: ELEMENTS_PAGE, pageToken });
+      elements.append(...(page.elements ?? []).map(listElement));
+      [nextPage, size] = [page.nextPageToken, Number(page.size ?? 0)];
+      return showRest();
     };
     const add = ({ key, element, ttl, nodeBound }) => {
       const request = { key: set?.key ?? key, elements: [{ text: element }] };
       if (!ttl && !nodeBound) return call("Set", "Add", request);
       return call("Set", "AddEphemeral", { ...request, nodeBound, ...(ttl && { ttl: `${ttl}s` }) });
     };
-    const opened = dialog(set ? set.key : "New set", [
+    const opened = dialog(set ? visible(set.key) : "New set", [
       { name: "key", label: "Set", input: key },
       { name: "element", label: "Element", input: element },
       { name: "ttl", label: "TTL in seconds", input: seconds({ placeholder: "never" }) },
       { name: "nodeBound", label: "Hide it while this node is down", input: input({ type: "checkbox" }) },
-    ], [{ name: "Add", work: (given) => this.write(add(given)) }]);
+    ], [{ name: "Add", work: (given) => this.write(track(add(given), `Added ${quoted(given.element)}.`)) }]);
     if (set) {
       opened.insert(elements);
-      opened.run(show);
+      opened.insert(h("p", {}, more));
+      opened.run(() => show(""));
     }
     (set ? element : key).focus();
   }

@@ -1,6 +1,9 @@
 // Modal forms, and the question that precedes each action that destroys data.
 
 import { h } from "./dom.js";
+import { describeFailure, notify, UNKNOWN } from "./results.js";
+
+const SLOW = 2000; // milliseconds after which a form says that it is still waiting
 
 export const input = (properties = {}) => h("input", { autocomplete: "off", spellcheck: "false", ...properties });
 
@@ -30,27 +33,49 @@ export function confirm(question, verb, ...details) {
   });
 }
 
-// Opens a form. An action's `work` receives the field values. Its errors are shown in the form, which also stays open
-// if `work` returns false. The first action is the default, and the further ones destroy data.
+// Opens a form. An action's `work` receives the field values, and a signal that aborts when the form is closed. Its errors
+// are shown in the form, which also stays open if `work` returns false. The first action is the default, and the further
+// ones destroy data.
 export function dialog(title, fields, actions, text = "") {
   const trouble = h("p", { class: "trouble", role: "alert" });
   const values = () => Object.fromEntries(fields.map(({ name, input }) => [name, input.type === "checkbox" ? input.checked : input.value]));
+  const initial = JSON.stringify(values());
+  const isEdited = () => JSON.stringify(values()) !== initial;
+  const closed = new AbortController();
   let isRunning = false; // a double click must not increment a counter twice
   const run = async (work) => {
     if (isRunning) return;
     isRunning = true;
+    trouble.textContent = "";
+    // While a question is open, it is the user whom the form waits for.
+    let waited = 0;
+    const slow = setInterval(() => {
+      waited = document.querySelector("[role=alertdialog]") ? 0 : waited + 1;
+      trouble.textContent = waited > 1 ? UNKNOWN : "";
+    }, SLOW / 2);
     try {
-      const result = await work(values());
+      const result = await work(values(), closed.signal);
       trouble.textContent = "";
       if (result !== false) element.close();
     } catch (error) {
-      trouble.textContent = error.message;
+      if (error === closed.signal.reason) notify("Cancelled. Nothing was changed.");
+      else trouble.textContent = describeFailure(error);
     } finally {
+      clearInterval(slow);
       isRunning = false;
     }
   };
+  const onkeydown = async (event) => {
+    if (event.key !== "Escape" || !isEdited()) return;
+    event.preventDefault();
+    if (await confirm("Discard your changes?", "Discard")) element.close();
+  };
+  const onclose = () => {
+    if (isRunning && trouble.textContent === UNKNOWN) notify(UNKNOWN, { isFailure: true }); // until `work` knows better
+    closed.abort();
+  };
   const [first, ...others] = actions;
-  const element = open(h("dialog", {}, h(
+  const element = open(h("dialog", { onkeydown, onclose }, h(
     "form",
     { onsubmit: (event) => { event.preventDefault(); run(first.work); } },
     h("h2", {}, title),
@@ -65,5 +90,5 @@ export function dialog(title, fields, actions, text = "") {
       others.map(({ name, work }) => h("button", { type: "button", class: "danger", onclick: () => run(work) }, name)),
     ),
   )));
-  return { run, insert: (child) => trouble.before(child) };
+  return { run, isEdited, close: () => element.close(), insert: (child) => trouble.before(child) };
 }

@@ -1,8 +1,10 @@
 // Events as they reach this node, by topic.
 
-import { call, follow } from "./api.js";
+import { call, follow, requestId } from "./api.js";
 import { dialog } from "./dialog.js";
 import { clock, h } from "./dom.js";
+import { track } from "./results.js";
+import { describeValue, quoted, visible } from "./text.js";
 
 const MAX_EVENTS = 500;
 
@@ -44,13 +46,13 @@ export class Events {
     const choice = (topic, name, count) => h("button", {
       "aria-pressed": String(topic === this.topic), onclick: () => { this.topic = topic; this.draw(); },
     }, name, h("small", {}, count));
-    this.topics.replaceChildren(choice("", "All topics", this.events.length), ...[...counted].sort().map(([topic, count]) => choice(topic, topic, count)));
+    this.topics.replaceChildren(choice("", "All topics", this.events.length), ...[...counted].sort().map(([topic, count]) => choice(topic, visible(topic), count)));
     const shown = this.events.filter(({ topic }) => !this.topic || topic === this.topic);
     this.list.replaceChildren(...shown.map(({ topic, payload, publishTime, dot }) => h(
       "li",
       {},
       h("time", {}, clock(publishTime)),
-      h("div", {}, h("strong", {}, topic), ` ${payload?.text ?? (payload?.data ? `${atob(payload.data).length} bytes` : "")}`, h("small", {}, `published at ${dot.origin.nodeId}`)),
+      h("div", {}, h("strong", {}, visible(topic)), ` ${describeValue(payload)}`, h("small", {}, `published at ${dot.origin.nodeId}`)),
     )));
     if (!shown.length) this.list.append(h("li", { class: "quiet" }, "No events in the last minute. They appear here as they reach this node."));
   }
@@ -58,10 +60,12 @@ export class Events {
   publish() {
     const topic = h("input", { value: this.topic, required: true, autocomplete: "off" });
     const content = h("textarea", { rows: 3 });
+    const send = ({ topic, text }) =>
+      track(call("Event", "Publish", { topic, payload: { text }, requestId: requestId() }), `Published on ${quoted(topic)}.`);
     dialog("Publish an event", [
       { name: "topic", label: "Topic", input: topic },
       { name: "text", label: "Content", input: content },
-    ], [{ name: "Publish", work: ({ topic, text }) => call("Event", "Publish", { topic, payload: { text }, requestId: crypto.randomUUID?.() ?? `${Math.random()}` }) }]);
+    ], [{ name: "Publish", work: send }]);
     (this.topic ? content : topic).focus();
   }
 }

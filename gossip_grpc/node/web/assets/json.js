@@ -3,7 +3,8 @@
 const TOKENS = /"[^"\\]*(?:\\.[^"\\]*)*"|\[\s*\]|\{\s*\}|[[\]{},:]|[^\s"[\]{},:]+/g;
 const MAX_DEPTH = 40; // deeper text stays as it is, because its indentation would grow quadratically
 
-export const looksLikeJson = (text) => /^\s*[[{]/.test(text);
+// Not so a section of an INI file, or a template.
+export const looksLikeJson = (text) => /^\s*(\{(?![{%])|\[\s*([[\]{"']|(-?[\d.]+|true|false|null)\s*([,\]]|$)|$))/.test(text);
 
 // Returns why a text is not JSON, or "" if it is.
 export function findJsonError(text) {

@@ -1,6 +1,6 @@
 // The entry point of the web UI: switches between views, and polls the node. A hidden tab sends no requests.
 
-import { ask, follow, forgetToken, hasToken, setToken } from "./api.js";
+import { ask, follow, forgetToken, hasToken, NO_RESPONSE, setToken } from "./api.js";
 import { Clients } from "./clients.js";
 import { Cluster } from "./cluster.js";
 import { Counters, Keys, Sets } from "./data.js";
@@ -8,10 +8,11 @@ import { dialog } from "./dialog.js";
 import { h, show as fill } from "./dom.js";
 import { Events } from "./events.js";
 import { Members } from "./members.js";
-import { readRoute } from "./route.js";
+import { readRoute, savePosition } from "./route.js";
 import { Catalog, Instances, Services } from "./services.js";
 
 const OVERVIEW_INTERVAL = 1000; // milliseconds
+const OVERVIEW_TIMEOUT = 4000; // milliseconds after which the node counts as not responding
 
 const find = (id) => document.getElementById(id);
 
@@ -44,7 +45,8 @@ function show() {
   if (name !== "cluster") cluster.showMember(null);
   view = VIEWS[name](route.options);
   find("view").replaceChildren(view.element);
-  view.refresh?.();
+  const [shown, top] = [view, history.state?.top ?? 0];
+  Promise.resolve(view.refresh?.()).then(() => view === shown && scrollTo(0, top));
   restart();
 }
 
@@ -67,7 +69,7 @@ function restart() {
 async function pollOverview(signal) {
   while (!signal.aborted) {
     try {
-      const found = await ask("overview", { since: cluster.trends.since, monitors }, signal);
+      const found = await ask("overview", { since: cluster.trends.since, monitors }, signal, OVERVIEW_TIMEOUT);
       monitors = found.version;
       cluster.overview(found);
       showStatus(found.status);
@@ -80,6 +82,8 @@ async function pollOverview(signal) {
       else if (now !== seen) (view.onChange ?? view.refresh)?.call(view);
       seen = now;
       find("trouble").hidden = true;
+      find("view").hidden = false;
+      document.body.classList.remove("stale");
     } catch (error) {
       if (signal.aborted) return;
       showError(error);
@@ -117,12 +121,19 @@ function showProblems(problems) {
 
 function showError(error) {
   const trouble = find("trouble");
+  const state = { unauthenticated: "not signed in", [undefined]: "not responding" }[error.code] ?? "not available";
+  if (find("node").dataset.state !== state) fill(find("node"), h("span", { id: "sync", class: "badge dead" }, state));
+  find("node").dataset.state = state;
+  document.body.classList.add("stale");
+  seen = ""; // so that the view is loaded again afterwards
   if (error.code === "unauthenticated") {
+    find("view").hidden = true;
+    view.clear?.();
     if (!asked) askToken();
     asked = true;
     if (!trouble.querySelector("button")) fill(trouble, "This node requires authentication. ", h("button", { onclick: askToken }, "Enter a token"));
   } else {
-    trouble.textContent = error.code ? error.message : "The node is not responding. Retrying every second.";
+    trouble.textContent = error.code ? error.message : `${NO_RESPONSE} This page shows what it last knew, and keeps retrying.`;
   }
   trouble.classList.toggle("calm", error.code === "unauthenticated");
   trouble.hidden = false;
@@ -131,7 +142,7 @@ function showError(error) {
 function askToken() {
   const input = h("input", { type: "password", required: true, autocomplete: "current-password" });
   const enter = async ({ token }) => {
-    setToken(token.trim());
+    setToken(token);
     await ask("overview", { since: 0, monitors: "" }); // reports an invalid token in the dialog
     restart();
   };
@@ -141,7 +152,9 @@ function askToken() {
 
 // The reload discards all that the token has read, and asks for another token.
 find("sign-out").addEventListener("click", () => { forgetToken(); location.reload(); });
-addEventListener("hashchange", () => { show(); find("view").focus(); });
+addEventListener("hashchange", () => { show(); find("view").focus({ preventScroll: true }); });
+history.scrollRestoration = "manual"; // the browser would scroll before the rows are loaded
+for (const type of ["scrollend", "click"]) addEventListener(type, () => savePosition({ top: scrollY }), true);
 document.addEventListener("visibilitychange", restart);
 addEventListener("keydown", (event) => {
   const typing = event.target.closest?.("input, textarea, dialog");

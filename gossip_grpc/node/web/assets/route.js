@@ -13,5 +13,8 @@ export function linkTo(view, options) {
 // Changes options of the current view, without an entry in the browser's history for each keystroke.
 export function setOptions(changed) {
   const { view, options } = readRoute();
-  history.replaceState(null, "", linkTo(view, { ...options, ...changed }));
+  history.replaceState(history.state, "", linkTo(view, { ...options, ...changed }));
 }
+
+// The scroll position and the number of rows belong to the entry of the browser's history, and so survive a reload too.
+export const savePosition = (position) => history.replaceState({ ...history.state, ...position }, "");

@@ -2,7 +2,8 @@
 
 import { input } from "./dialog.js";
 import { h, plural, reconcile } from "./dom.js";
-import { readRoute, setOptions } from "./route.js";
+import { readRoute, savePosition, setOptions } from "./route.js";
+import { quoted, visible } from "./text.js";
 
 export const PAGE = 100;
 export const MAX_PAGE_SIZE = 10000;
@@ -44,7 +45,7 @@ export class Table {
     this.empty = `There are no ${noun}s yet.`;
     this.options = readRoute().options;
     this.query = this.options.q ?? "";
-    this.size = PAGE;
+    this.size = history.state?.size ?? PAGE;
     this.search = input({
       type: "search", class: "search", value: this.query, placeholder: `${searchLabel}…  ( / )`, "aria-label": searchLabel,
       oninput: () => { this.query = this.search.value; setOptions({ q: this.query }); this.reset(); },
@@ -81,9 +82,11 @@ export class Table {
       const { items, summary, hasMore } = await this.read();
       reconcile(this.body, items, (item) => item.key, (item) => this.row(item));
       this.more.hidden = !hasMore;
+      if (this.element.isConnected && this.size !== (history.state?.size ?? PAGE)) savePosition({ size: this.size });
       this.summary.textContent = items.length ? summary : "";
       this.note.textContent = items.length ? "" : this.describeEmpty(summary);
     } catch (error) {
+      if (["unauthenticated", "permission_denied"].includes(error.code)) this.clear();
       this.note.textContent = error.code === "unauthenticated" ? "" : error.message; // the page asks for a token
     } finally {
       this.reading = false;
@@ -94,8 +97,14 @@ export class Table {
     }
   }
 
+  clear() {
+    this.body.replaceChildren();
+    this.summary.textContent = "";
+    this.more.hidden = true;
+  }
+
   describeEmpty() {
-    return this.query ? `No ${this.noun} ${this.relation ?? "matches"} “${this.query}”.` : this.empty;
+    return this.query ? `No ${this.noun} ${this.relation ?? "matches"} ${quoted(this.query)}.` : this.empty;
   }
 
   // The result of `read` for items that are all in the browser.
@@ -169,6 +178,6 @@ export class PrefixTable extends Table {
   }
 
   opener(item) {
-    return h("th", { scope: "row" }, h("button", { class: "link", onclick: () => this.edit(item) }, item.key));
+    return h("th", { scope: "row" }, h("button", { class: "link", onclick: () => this.edit(item) }, visible(item.key)));
   }
 }
