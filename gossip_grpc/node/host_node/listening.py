@@ -6,7 +6,8 @@ import socket
 from collections.abc import Iterator
 from contextlib import suppress
 
-from gossip_grpc.client.limiter.host.settings import is_loopback, is_single_host, split_address
+from gossip_grpc.client.limiter.host.settings import is_single_host, split_address
+from gossip_grpc.common.parsing import is_loopback
 from gossip_grpc.common.platforms.sockets import allow_rebinding
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.process.config import Config

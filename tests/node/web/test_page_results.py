@@ -1,4 +1,4 @@
-"""Each change in the web UI is checked against what was shown, changes only what was edited, and has a visible result."""
+"""Each change in the web UI is checked against what was shown, changes only what was edited, and has a result."""
 
 import re
 import signal

@@ -103,12 +103,14 @@ That is nginx's default buffer. It takes a larger response for a failure of the 
 
 def status_of(error: ProtocolError) -> RpcStatus:
     """Return the google.rpc.Status of an error: ErrorInfo, plus BadRequest and RetryInfo where they apply."""
-    for divisor in (1, 2, 4, 8):
-        status = _build_status(error, MESSAGE_BYTES // divisor)
+    message_bytes = MESSAGE_BYTES
+    while True:
+        status = _build_status(error, message_bytes)
         # gRPC sends the message percent-encoded, and the whole status again in base64.
-        if len(quote(status.message, safe=" ")) + status.ByteSize() * 4 // 3 <= TRAILER_BYTES:
-            break
-    return status
+        size = len(quote(status.message, safe=" ")) + status.ByteSize() * 4 // 3
+        if size <= TRAILER_BYTES or message_bytes <= MESSAGE_BYTES // 8:
+            return status
+        message_bytes //= 2
 
 
 def _build_status(error: ProtocolError, message_bytes: int) -> RpcStatus:
