@@ -26,7 +26,7 @@ DEFAULTS_PREFIX = "DEFAULT_GOSSIP_"
 """For deployment tools, which cannot know a node's version: unknown settings with this prefix are ignored."""
 
 OPTIONAL_ENGINE = DEFAULTS_PREFIX + "OPTIONAL_ENGINE"
-"""The last release's unit and manifests name the default of `client_engine` this way."""
+"""The last release's name for the default of `client_engine`. It wins, so that its drop-in overrides today's unit."""
 
 OTHER_VARIABLES = (
     "GOSSIP_CONFIG",
@@ -203,11 +203,11 @@ def load(
     readable = not problems
     collected = _GivenValues(problems)
     values, sources, set_value = collected.values, collected.sources, collected.set_value
-    if parsing.unquote(text := environ.get(OPTIONAL_ENGINE, "")):
-        set_value("client_engine", f"environment {OPTIONAL_ENGINE}", text, SETTINGS["client_engine"].rule.check)
     for name, known in SETTINGS.items():
         if parsing.unquote(text := environ.get(variable := DEFAULTS_PREFIX + name.upper(), "")):
             set_value(name, f"environment {variable}", text, known.rule.check)
+    if parsing.unquote(text := environ.get(OPTIONAL_ENGINE, "")):
+        set_value("client_engine", f"environment {OPTIONAL_ENGINE}", text, SETTINGS["client_engine"].rule.check)
     for name, given in table.items():
         if name in SETTINGS:
             set_value(name, f"file {path}", given, SETTINGS[name].rule.check)
