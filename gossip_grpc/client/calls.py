@@ -13,6 +13,7 @@ from typing import Any, Generic, Protocol, TypeAlias, TypeVar
 
 import grpc
 from google.protobuf.message import Message
+from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.logs import client_log
@@ -31,7 +32,6 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from gossip_grpc.process.runtime.green_threads import create_queue
 from gossip_grpc.process.runtime.process import current_process
-from gossip_grpc.process.runtime.standard_services import health_pb2
 
 DEFAULT_RECONNECT = math.inf
 """Seconds for which an interrupted stream tries to reconnect."""

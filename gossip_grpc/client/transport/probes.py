@@ -14,6 +14,7 @@ from typing import TYPE_CHECKING, Any
 from weakref import ref
 
 import grpc
+from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.operations.fields import read_seconds, read_sync_status
@@ -29,7 +30,6 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRequest, ClusterServiceWatchNodeResponse
 from gossip_grpc.gen.gossip.v1.cluster_pb2_grpc import ClusterServiceStub
 from gossip_grpc.process.runtime.fork_safety import can_wait_in_grpc
-from gossip_grpc.process.runtime.standard_services import health_pb2
 
 if TYPE_CHECKING:
     from gossip_grpc.client.results import Status

@@ -19,6 +19,7 @@ from urllib.parse import quote, urlsplit
 
 import grpc.aio
 from google.protobuf.duration_pb2 import Duration
+from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from gossip_grpc.common.instance_lists import UNCHECKED
 from gossip_grpc.common.parsing import CONTROLS, is_loopback
@@ -28,7 +29,6 @@ from gossip_grpc.node.discovery.instances import MAX_CAUSE_LENGTH
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.rules import Time
 from gossip_grpc.process.runtime.commands import CommandRun, command_environment
-from gossip_grpc.process.runtime.standard_services import health_pb2, health_pb2_grpc
 from gossip_grpc.process.security import tls
 
 MAX_THRESHOLD = 100

@@ -6,6 +6,8 @@ import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, NamedTuple
 
+from grpc_health.v1 import health_pb2
+
 from gossip_grpc.common.responses import CLUSTER, VOTE
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
@@ -15,7 +17,6 @@ from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.node.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.node.server.methods import host_of
 from gossip_grpc.node.server.running_node import RunningNode
-from gossip_grpc.process.runtime.standard_services import health_pb2
 
 MAX_WATCHERS = 10_000
 """Maximum health watches per listener. They need no token, so they must be limited."""
