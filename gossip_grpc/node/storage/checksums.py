@@ -1,7 +1,7 @@
 """Computes the checksums of stored rows. SQLite checks only the structure of a file, so a changed value would pass.
 
 The checksum of a record is the sum of its columns' digests, modulo a prime. An integer is its own digest, a float has
-that of its 64 bits, and text and bytes have their CRC-32. Unlike a hash of the encoded row, such a sum can be computed
+that of its 64 bits, and text and bytes have their XXH32. Unlike a hash of the encoded row, such a sum can be computed
 column by column, in loops that run in C, and columns that many rows share are added once.
 """
 
@@ -10,8 +10,10 @@ from __future__ import annotations
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import repeat, starmap
+from operator import mod
 from typing import Any
-from zlib import crc32
+
+from xxhash import xxh32_intdigest
 
 _MODULUS = 2**31 - 1
 """A prime, so that no flipped bit of an integer cancels out. SQLite stores smaller numbers in four bytes."""
@@ -25,7 +27,7 @@ _REAL_COLUMNS = frozenset({"since", "aging_since", "timer_end"})
 
 def checksum_of(*fields: object) -> int:
     """Return the checksum of one small row, which must have the types that SQLite returns."""
-    return crc32(ascii(fields).encode())
+    return xxh32_intdigest(ascii(fields).encode())
 
 
 def record_checksums(shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]]) -> list[int]:
@@ -35,7 +37,7 @@ def record_checksums(shared: Mapping[str, object], columns: Mapping[str, Sequenc
     """
     digests = [_digests(name, column) for name, column in columns.items()]
     common = _common_digest(shared, len(columns))
-    return [sum(row, common) % _MODULUS for row in zip(*digests, strict=True)]
+    return list(map(mod, map(sum, zip(*digests, strict=True), repeat(common)), repeat(_MODULUS)))
 
 
 def verify_checksums(shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]], stored: Sequence[int]) -> None:
@@ -54,12 +56,12 @@ def _digests(name: str, column: Sequence[Any]) -> Iterable[int]:
     if name in ("sequence", "clock"):
         return column
     if name == "key":
-        return map(crc32, map(str.encode, column))
+        return map(xxh32_intdigest, map(str.encode, column))
     types = set(map(type, column))
     if types == {str}:
-        return map(crc32, map(str.encode, column))
+        return map(xxh32_intdigest, map(str.encode, column))
     if types == {bytes}:
-        return map(crc32, column, repeat(_BYTES_SEED))
+        return map(xxh32_intdigest, column, repeat(_BYTES_SEED))
     if types == {float}:
         return _float_bits(column)
     if types == {int} and name not in _REAL_COLUMNS:
@@ -71,9 +73,9 @@ def _digest(name: str, value: Any) -> int:
     if value is None:
         return _NULL_DIGEST
     if isinstance(value, str):
-        return crc32(value.encode())
+        return xxh32_intdigest(value.encode())
     if isinstance(value, bytes):
-        return crc32(value, _BYTES_SEED)
+        return xxh32_intdigest(value, _BYTES_SEED)
     return _float_bits([value])[0] if name in _REAL_COLUMNS or isinstance(value, float) else int(value)
 
 

@@ -155,8 +155,8 @@ async def test_a_database_gets_its_checksums_in_several_commits(stored, monkeypa
 
 def test_the_checksums_of_stored_rows_never_change():
     columns = {"key": ["k", "é"], "value": [b"v", None], "timer_end": [1.5, 2], "first": [-1, b"\x01" * 16]}
-    assert record_checksums({"origin": 1}, columns) == [1957505429, 675241536]
-    assert checksum_of(1, "é", "[]") == 927282926
+    assert record_checksums({"origin": 1}, columns) == [1913217984, 1491042981]
+    assert checksum_of(1, "é", "[]") == 784903820
 
 
 def read_journal(path, rows=()):
