@@ -5,7 +5,7 @@ from __future__ import annotations
 from gossip_grpc.core.cleanup.past_members import PastMembers
 from gossip_grpc.core.liveness.failure_detection import FailureDetection
 from gossip_grpc.core.liveness.sync_state import SyncTracker
-from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.members.membership import Membership, MemberState
 from gossip_grpc.core.messages import (
     GossipStats,
     Outbox,
@@ -53,6 +53,11 @@ class Maintenance:
         self._settings = settings
         self.deadline = float("inf")
         self._next_eviction_warning = float("-inf")
+        store.garbage.counter_purge.is_away = self._is_away
+
+    def _is_away(self, node_id: str) -> bool:
+        is_alive = node_id in self._store.members() and self._membership.status(node_id) is MemberState.ALIVE
+        return not (is_alive or node_id == self._store.origin.node_id)
 
     def run_tasks(self, now: float) -> None:
         """Expire, reap and purge. The scheduler calls this once in each gossip interval."""

@@ -303,10 +303,10 @@ def test_a_deleted_counter_is_freed_and_a_concurrent_increment_survives() -> Non
     assert (deleted, list(one.store.counters.keys.after())) == ([("n", 0), ("gone", 0)], [])
     other.writes.add("n", 7, 1.0)
     sync(one.store, other.store, 1.0)
-    run_until(one, 20.0)
+    run_until(one, 360.0)  # it waits for the other node, which is no live member
     assert (one.store.counters.value("n"), held(one.store)) == (7, {"counters": 2})
-    one.writes.add("n", 1, 20.0)
-    sync(other.store, one.store, 20.0)
+    one.writes.add("n", 1, 360.0)
+    sync(other.store, one.store, 360.0)
     assert (other.store.counters.value("n"), list(other.store.counters.keys.after())) == (8, ["n"])
     assert other.store.fingerprint == one.store.fingerprint
 

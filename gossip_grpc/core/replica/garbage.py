@@ -51,7 +51,7 @@ class GarbageCollector:
         self._store = store
         self._slots = slots
         self._inherited_at = float("-inf")  # a tombstone with an inherited age may have arrived as late as this
-        self._counter_purge = CounterPurge(slots.counters.deleted, slots.superseded, store.coverage)
+        self.counter_purge = CounterPurge(slots.counters.deleted, slots.superseded, store.coverage)
 
     def expire(self, now: float) -> int:
         """Hide the leases that have expired by the wall clock, and release those whose timers have ended.
@@ -124,7 +124,8 @@ class GarbageCollector:
         self._store.now = now
         superseded = self._slots.superseded
         tombstones = superseded.tombstones
-        self._counter_purge.retry_covered()
+        self.counter_purge.retry_covered()
+        self.counter_purge.retry_returned(now, retention)
         due = tombstones.take_due(now, retention, most)
         purged = self._purge_counters([record for record, _ in due.values() if record.kind in COUNTER_KINDS], retention)
         for dot, (record, since) in due.items():
@@ -151,7 +152,7 @@ class GarbageCollector:
 
     def _purge_counters(self, due: list[Record], retention: float) -> int:
         """Purge the deleted counters that these records belong to, where safe. Returns the number of records purged."""
-        purged = self._counter_purge.select_records(due, self._store.now - retention)
+        purged = self.counter_purge.select_records(due, self._store.now, retention)
         for record in purged:
             self._store.newest_purged_at = max(
                 self._store.newest_purged_at, self._slots.superseded.tombstones[record.dot][1], self._inherited_at
