@@ -87,11 +87,12 @@ async def test_a_site_that_restarts_offline_is_backed_up_only_on_request(nightly
     async with without_seeds(data_dir=disk) as branch:
         await branch.wait_ready()
         new = nightly.with_name("new.db")
-        for command in (["backup", nightly, "--force"], ["backup", new], ["backup", "-"]):
+        for command in (["backup", nightly, "--force"], ["backup", new], ["backup", "-"], ["kv", "dump"]):
             refused = await run(*command, at=[branch])
             assert (refused.exit_code, refused.stdout, "--allow-unsynced" in refused.stderr) == (3, "", True)
         assert (is_untouched(nightly), new.exists()) == (True, False)
         await run("backup", nightly, "--force", "--allow-unsynced", at=[branch])
+        assert "flag/sale" in (await run("kv", "dump", "--allow-unsynced", at=[branch])).stdout
     assert keys_of(nightly) == ["flag/sale"]
 
 
