@@ -27,5 +27,7 @@ def environment(
         if "valueFrom" in each:
             found[each["name"]] = fields[each["valueFrom"]["fieldRef"]["fieldPath"]]
         else:
-            found[each["name"]] = re.sub(r"\$\((\w+)\)", lambda name: found[name[1]], each["value"])
+            found[each["name"]] = re.sub(
+                r"\$\$|\$\((\w+)\)", lambda name: found[name[1]] if name[1] else "$", each["value"]
+            )
     return found

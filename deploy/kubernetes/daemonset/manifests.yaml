@@ -13,14 +13,14 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/name: gossip-grpc
-      app.kubernetes.io/instance: gossip-grpc
+      app.kubernetes.io/instance: "gossip-grpc"
   policyTypes: [Ingress]
   ingress:
     - from:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: gossip-grpc
-              app.kubernetes.io/instance: gossip-grpc
+              app.kubernetes.io/instance: "gossip-grpc"
       ports:
         - port: peers
         # For commands in one node's pod that call another node.
@@ -63,7 +63,7 @@ spec:
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/instance: gossip-grpc
+    app.kubernetes.io/instance: "gossip-grpc"
   ports:
     - {name: peers, port: 7946, targetPort: peers, appProtocol: https}
 ---
@@ -82,7 +82,7 @@ spec:
   internalTrafficPolicy: Local
   selector:
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/instance: gossip-grpc
+    app.kubernetes.io/instance: "gossip-grpc"
   ports:
     - {name: clients, port: 7947, targetPort: clients, appProtocol: https}
 
@@ -99,7 +99,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: gossip-grpc
-      app.kubernetes.io/instance: gossip-grpc
+      app.kubernetes.io/instance: "gossip-grpc"
   # Gives the Services time to route to a new pod before a rolling update stops the next one.
   minReadySeconds: 5
   updateStrategy:

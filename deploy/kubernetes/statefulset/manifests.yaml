@@ -13,14 +13,14 @@ spec:
   podSelector:
     matchLabels:
       app.kubernetes.io/name: gossip-grpc
-      app.kubernetes.io/instance: gossip-grpc
+      app.kubernetes.io/instance: "gossip-grpc"
   policyTypes: [Ingress]
   ingress:
     - from:
         - podSelector:
             matchLabels:
               app.kubernetes.io/name: gossip-grpc
-              app.kubernetes.io/instance: gossip-grpc
+              app.kubernetes.io/instance: "gossip-grpc"
       ports:
         - port: peers
         # For commands in one node's pod that call another node.
@@ -46,7 +46,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: gossip-grpc
-      app.kubernetes.io/instance: gossip-grpc
+      app.kubernetes.io/instance: "gossip-grpc"
 
 ---
 # Defaults, some of which depend on the kind and the replicas. They are not in the pod template, so that scaling restarts no pod.
@@ -79,7 +79,7 @@ spec:
   publishNotReadyAddresses: true
   selector:
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/instance: gossip-grpc
+    app.kubernetes.io/instance: "gossip-grpc"
   ports:
     - {name: peers, port: 7946, targetPort: peers, appProtocol: https}
 ---
@@ -96,7 +96,7 @@ spec:
   type: ClusterIP
   selector:
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/instance: gossip-grpc
+    app.kubernetes.io/instance: "gossip-grpc"
   ports:
     - {name: clients, port: 7947, targetPort: clients, appProtocol: https}
 
@@ -113,7 +113,7 @@ spec:
   selector:
     matchLabels:
       app.kubernetes.io/name: gossip-grpc
-      app.kubernetes.io/instance: gossip-grpc
+      app.kubernetes.io/instance: "gossip-grpc"
   # Gives the Services time to route to a new pod before a rolling update stops the next one.
   minReadySeconds: 5
   serviceName: gossip-grpc-peers
@@ -150,7 +150,7 @@ spec:
                 labelSelector:
                   matchLabels:
                     app.kubernetes.io/name: gossip-grpc
-                    app.kubernetes.io/instance: gossip-grpc
+                    app.kubernetes.io/instance: "gossip-grpc"
       topologySpreadConstraints:
         - maxSkew: 1
           topologyKey: topology.kubernetes.io/zone
@@ -158,7 +158,7 @@ spec:
           labelSelector:
             matchLabels:
               app.kubernetes.io/name: gossip-grpc
-              app.kubernetes.io/instance: gossip-grpc
+              app.kubernetes.io/instance: "gossip-grpc"
       containers:
         - name: node
           image: localhost/gossip-grpc:0.11.0
