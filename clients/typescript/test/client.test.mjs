@@ -13,6 +13,7 @@ import { Client, Receipt } from "gossip-grpc";
 import { ClusterService } from "gossip-grpc/v1/cluster";
 import { DiscoveryService } from "gossip-grpc/v1/discovery";
 import { KeyValueEventKind, KeyValueService, KeyValueServiceWatchResponseSchema } from "gossip-grpc/v1/kv";
+import { QueryService } from "gossip-grpc/v1/query";
 import { SetService } from "gossip-grpc/v1/set";
 import { convertError } from "../dist/errors.js";
 import { Receipt as BundledReceipt } from "../dist/esm/receipt.js";
@@ -161,6 +162,8 @@ test("a missing argument selects nothing, and a misplaced TTL is not dropped", a
     for (const method of ["list", "browse", "watch", "mirror", "watchService"])
       await assert.rejects(async () => client[method](missing).next(), /must be a string|is empty/);
   }
+  for (const selection of [{ nodeIds: [] }, { tags: {} }])
+    assert.throws(() => client.stub(QueryService).ask({ name: "reboot", ...selection }), /is empty/);
   await assert.rejects(client.put("misplaced", "value", 30), /must be an object/);
 });
 
