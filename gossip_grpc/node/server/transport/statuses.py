@@ -91,8 +91,8 @@ RETRY_SECONDS = {
 MESSAGE_BYTES = 1000
 """Maximum length of an error message, which may quote arbitrarily long input."""
 
-METADATA_BYTES = 1200
-"""Maximum length of a value in an error's metadata. Only a key can be longer."""
+METADATA_BYTES = 1600
+"""Maximum length of a value in an error's metadata. Any list of lost writes fits, so only a key is ever cut."""
 
 TRAILER_BYTES = 3500
 """Maximum encoded size of an error's message and details, which leaves room for the other headers in 4 KiB.
