@@ -8,7 +8,7 @@ from contextlib import closing, suppress
 
 import pytest
 import yaml
-from hypothesis import given
+from hypothesis import example, given
 
 from gossip_grpc.cli.template_filters import dump_json
 from gossip_grpc.cli.template_rendering import compile_template
@@ -43,6 +43,7 @@ async def fetch_all(address, count):
 
 
 @given(texts)
+@example("{{{ env }}")
 def test_tojson_is_json_and_yaml_without_a_go_template(text):
     document = dump_json({text: [text]}, indent=2)
     assert json.loads(document) == yaml.safe_load(document) == {text: [text]}

@@ -22,7 +22,6 @@ from gossip_grpc.client.results import KeyValueEvent, KeyValueEventKind, SyncSta
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (
     CONNECTING,
-    NOT_STARTED,
     AsyncBackgroundStream,
     BackgroundStream,
     BaseBackgroundStream,
@@ -102,6 +101,7 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         self._changes: dict[str, Value | None] = {}  # for the callbacks
         self._delay = CallbackDelay()
         self._has_contents = self._has_synced = False
+        self._is_started = False
         self._is_loaded = False  # with a snapshot or a cache file
         self._cache: MirrorCache | None = None
         self._process = current_process()
@@ -246,10 +246,6 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         value = (self._current_contents() if may_be_unknown else self._read_contents()).get(key)
         return value if value is not None or default is _NO_DEFAULT else default
 
-    @property
-    def _is_started(self) -> bool:
-        return self._waiting.problem != NOT_STARTED
-
     def __getitem__(self, key: str) -> Value:
         if (value := self._read_contents().get(key)) is None:
             raise KeyError(key)
@@ -312,6 +308,7 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[_WatchItem]):
         Raises:
             GossipError: the snapshot could not be loaded, and the mirror has neither `wait` nor `cache_file`.
         """
+        self._is_started = True
         await super().start()
         self._has_contents = True  # so that `on_change` reports a snapshot that arrives later
 
@@ -370,6 +367,7 @@ class Mirror(_BaseMirror, BackgroundStream[_WatchItem]):
                 raise invalid_argument(name, _NEEDS_LOOP)
         self._created_at = time.monotonic()  # a lower bound for the time of a fork that ran no hooks
         self._init_offline_start(wait, cache_file)
+        self._is_started = True
         self._start_first()
         self._has_contents = True  # so that `on_change` reports a snapshot that arrives later
 

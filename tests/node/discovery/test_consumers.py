@@ -343,7 +343,7 @@ def test_a_busy_template_keeps_one_copy_of_its_keys():
         tracemalloc.start()
         try:
             node.kv.put_many({f"k{number}": "new" for number in range(500)})
-            wait_until(lambda: watch.state[0]["k499"] == "new")
+            wait_until(lambda: watch.state[0].values["k499"] == "new")
             grown = tracemalloc.get_traced_memory()[0]
         finally:
             tracemalloc.stop()

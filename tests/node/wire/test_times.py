@@ -17,7 +17,7 @@ def ttl(seconds: int = 0, nanos: int = 0) -> kv_pb2.KeyValueServicePutRequest:
     [
         (ttl(30), 30_000),
         (ttl(1, 500_000_000), 1_500),
-        (ttl(0, 1), 1),
+        (ttl(0, 1_000_001), 2),
         (ttl(0, 999_000_001), 1_000),
         (ttl(315_360_000), 315_360_000_000),
         (kv_pb2.KeyValueServicePutRequest(), 0),

@@ -22,7 +22,6 @@ export function notify(text, { isFailure = false, action = null } = {}) {
 export function describeFailure({ code, message }) {
   if (message === NO_RESPONSE) return UNKNOWN;
   if (code !== "permission_denied") return message;
-  if (/may not (write|publish)/.test(message)) return "Your token is read-only for this kind of data, so nothing was changed.";
   return `Your token is read-only here, or has no access: ${message.split(";")[0]}.`;
 }
 
