@@ -45,6 +45,12 @@ _MIN_PAGE_BYTES = 512
 
 def check_backup(backup: Path, name: str) -> Head:
     """Like `files.check_database`, but errors give advice for a backup instead of a node's own database."""
+    # This comes first, because such a log can also make the database look damaged.
+    if _has_frames(log := files.wal_path(backup)) and _is_newer_than_log(backup):
+        raise ConfigError(
+            f"{name}: {log} is from an earlier copy than {backup}, and would undo later writes. Copy both files again, "
+            "or move the log away if the original has none"
+        )
     try:
         head = files.check_database(backup, name)
         if backup.stat().st_size % _MIN_PAGE_BYTES:  # SQLite pads the last page with zeros
@@ -62,15 +68,11 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
     """Check that a node's own `state.db` has not been separated from its log. Returns a warning if that is unknown.
 
     Raises:
-        ConfigError: it has, and `allow_missing` is false; or the log is older than the database.
+        ConfigError: it has, and `allow_missing` is false; or the log is damaged.
     """
     with database.open("rb") as file:
         header = file.read(_HEADER_BYTES)
-    if (has_log := _has_frames(log := files.wal_path(database))) and _is_newer_than_log(database):
-        raise ConfigError(
-            f"FILE: {log} is from an earlier copy than {label}, and would undo later writes. Copy both files again, or "
-            "move the log away if the original has none"
-        )
+    has_log = _has_frames(log := files.wal_path(database))
     try:
         verify_log(log)
     except ValueError as error:
@@ -118,10 +120,13 @@ def _is_newer_than_log(database: Path) -> bool:
         # This comes first, so that a running node's commits in between can only make the log newer.
         with contextlib.closing(sqlite3.connect(f"{sqlite_uri(database)}?immutable=1", uri=True)) as bare:
             merged = schema.read_head(bare)
-        with contextlib.closing(files.connect_to_read(database)) as whole:
-            return merged.running_milliseconds > schema.read_head(whole).running_milliseconds
     except (sqlite3.Error, ValueError):  # during a checkpoint, the database is readable only with its log
         return False
+    try:
+        with contextlib.closing(files.connect_to_read(database)) as whole:
+            return merged.running_milliseconds > schema.read_head(whole).running_milliseconds
+    except (sqlite3.Error, ValueError) as error:  # unless SQLite cannot open the log, its pages do not fit the database
+        return not isinstance(error, sqlite3.OperationalError)
 
 
 def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
