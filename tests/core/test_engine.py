@@ -35,7 +35,7 @@ from gossip_grpc.core.messages import (
 )
 from gossip_grpc.core.model.lamport import MAX_CLOCK
 from gossip_grpc.core.model.limits import INT64_MAX, INT64_MIN, MAX_TTL, UINT64_MAX, Limits
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Record
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Record, UnreachableReason
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.node.leaving import LEAVE_RETRY_INTERVAL, LEAVE_TIMEOUT, MIN_LEAVE_DELAY, REQUIRED_LEAVE_ACKS
 from gossip_grpc.core.node.lifecycle import MAX_LOGGED_CONFLICTS, MIN_RENEWAL_INTERVAL
@@ -317,7 +317,7 @@ def test_a_peer_becomes_unreachable_when_another_node_has_its_address() -> None:
         engine.tick(float(second))
         for call in calls(engine):
             if call.round is not None:
-                engine.on_pull_reply(call, C, "b:1", PullReply(), float(second))
+                engine.on_failure(call, "c has that address", float(second), silence=UnreachableReason.REPLACED)
     assert not engine.membership.directory.is_reachable("b")
 
 

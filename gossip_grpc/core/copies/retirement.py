@@ -63,7 +63,7 @@ class Retirement:
             self.start_round(now, is_final=True)
             return self._wait.advance(now)
         if self.is_final:
-            self._engine.lifecycle.member = mark_retired(self._engine.lifecycle.member)
+            self._engine.lifecycle.member = mark_retired(self._engine.lifecycle.member)._replace(is_retired=True)
             return copies
         if self._engine.writes.is_retiring:
             raise NotReadyError("another call is already handing over this node's data", reason=Reason.STOPPING)

@@ -58,10 +58,8 @@ class ProbeHandler:
     def on_reply(self, call: Call, sender: Origin, address: str, reply: ProbeReply, now: float) -> None:
         """Handle the response to a probe that was sent as a call."""
         if isinstance(call.request, PathProbe):
-            # Two sites may use the same addresses, so another node may have responded.
-            if has_responded := sender.node_id == call.peer.node_id:
-                self.calls.record_response(call, sender, address, now)
-            self.sites.finder.on_probe_ended(call, now, has_responded=has_responded)
+            self.calls.record_response(call, sender, address, now)
+            self.sites.finder.on_probe_ended(call, now, has_responded=True)
             return
         self.calls.record_response(call, sender, address, now)
         if self.lifecycle.is_conflict_probe(call):

@@ -286,6 +286,7 @@ class Member(NamedTuple):
         bridges: the members of other sites that this node can dial, and keeps a link to (members/sites.py).
         is_standalone: whether the node has neither seeds nor a list of voters (conditions/site_voters.py).
         conditional_prefixes: the keys that its site decides, if the node is a voter (conditions/site_keys.py).
+        is_retired: whether it has left with `leave --wait`, so that its name and address are free for another cluster.
     """
 
     incarnation: int
@@ -299,6 +300,7 @@ class Member(NamedTuple):
     bridges: tuple[str, ...] = ()
     is_standalone: bool = False
     conditional_prefixes: tuple[str, ...] = ()
+    is_retired: bool = False
 
 
 class UnreachableReason(IntEnum):

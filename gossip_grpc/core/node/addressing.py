@@ -42,10 +42,10 @@ class Recipient(NamedTuple):
 
 
 def list_remembered_members(store: Store) -> dict[str, str]:
-    """Return the addresses of the other members, by node ID, newest last."""
+    """Return the addresses of the other members that have not retired, by node ID, newest last."""
     records = sorted(store.members().values(), key=lambda record: (record.origin.generation, record.origin))
     others = (record for record in records if record.origin.node_id != store.origin.node_id)
-    return {one.origin.node_id: member_of(one).peer_address for one in others}
+    return {one.origin.node_id: member_of(one).peer_address for one in others if not member_of(one).is_retired}
 
 
 class Addressing:

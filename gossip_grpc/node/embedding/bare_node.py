@@ -51,7 +51,7 @@ from gossip_grpc.node.server.session_waits import SessionWaits
 from gossip_grpc.node.server.transport.engines import check_engine
 from gossip_grpc.node.server.transport.listeners import BUSY_STOP_GRACE, STOP_GRACE, Servers, Servicers
 from gossip_grpc.node.server.transport.statuses import code_of
-from gossip_grpc.node.storage.retirement import check_retirement
+from gossip_grpc.node.storage.retirement import reject_retired
 from gossip_grpc.node.storage.writer import RecoveredState, Storage
 from gossip_grpc.node.watch.key_log import KeyLog
 from gossip_grpc.node.watch.quota import Watchers
@@ -439,7 +439,7 @@ class BareNode:
         new = Origin(config.node_id, generation)
         if not config.data_dir:
             return new, None
-        check_retirement(config.data_dir, config.node_id, stays_retired=config.stay_retired == "on")
+        reject_retired(config.data_dir)
         self._log.info("reading the data directory", path=config.data_dir)  # this can take a minute
         wall_offset = time.time() - now
         storage = Storage(config.data_dir, config.cluster, config.node_id)

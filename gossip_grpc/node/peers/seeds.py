@@ -6,6 +6,7 @@ import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.node.addressing import list_remembered_members
 from gossip_grpc.node.peers.peer_errors import PeerErrors
@@ -70,8 +71,9 @@ class Seeds:
         self._step(self._set_seeds)
 
     def drop_removed(self, node_id: str, now: float) -> None:
-        """Stop using a remembered member as a seed once it has been reaped."""
-        if node_id in self._remembered and node_id not in self._engine.store.members():
+        """Stop using a remembered member as a seed once it has retired, or has been reaped."""
+        record = self._engine.store.members().get(node_id)
+        if node_id in self._remembered and (record is None or member_of(record).is_retired):
             del self._remembered[node_id]
             self._set_seeds(now)
 

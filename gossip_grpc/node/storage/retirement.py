@@ -19,26 +19,10 @@ def mark_retired(data_dir: str, node_id: str) -> None:
         get_logger(node_id=node_id).warning("cannot mark this node as retired; do not start it again", error=str(error))
 
 
-def check_retirement(data_dir: str, node_id: str, *, stays_retired: bool) -> None:
-    """Refuse to start a retired node, or else end its retirement.
-
-    Raises:
-        ConfigError: the node is retired, and is to stay so.
-    """
-    if stays_retired:
-        reject_retired(data_dir)
-        return
-    try:
-        Path(data_dir, RETIRED_MARKER).unlink()
-    except OSError:
-        return  # there is no marker, or opening the directory reports the cause
-    get_logger(node_id=node_id).warning("a retired node is rejoining; retire it again before you delete its disk")
-
-
 def reject_retired(data_dir: str) -> None:
     """Raise ConfigError if a directory belongs to a retired node. Read-only."""
-    if os.path.isfile(marker := Path(data_dir, RETIRED_MARKER)):  # noqa: PTH113  Path raises without a permission
+    if os.path.isfile(Path(data_dir, RETIRED_MARKER)):  # noqa: PTH113  Path raises without a permission
         raise ConfigError(
-            f"this node was retired with `gossip-grpc leave --wait`, and does not start if stay_retired is on; remove "
-            f"the node from its supervisor, or delete {marker} to let it rejoin"
+            "this node was retired with `gossip-grpc leave --wait`, and its data directory cannot start again; remove "
+            f"the node from its supervisor, or delete {data_dir} to start it as a new node"
         )

@@ -133,6 +133,10 @@ class ClockOffsets(NamedTuple):
     running: float = 0.0
 
 
+_STANDALONE, _RETIRED = 1, 2
+"""The flags of a member, in the column `first`."""
+
+
 class Head(NamedTuple):
     """The table `meta`: the node that owns the database, and the point from which it may resume.
 
@@ -473,7 +477,8 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
     elif kind is Kind.MEMBER:
         fields = content._asdict()
         bridges = fields.pop("bridges")  # not in `facts`: older versions fail on unknown keys there
-        first, prefixes = int(fields.pop("is_standalone")) or None, fields.pop("conditional_prefixes")  # nor these
+        first = _STANDALONE * fields.pop("is_standalone") | _RETIRED * fields.pop("is_retired") or None  # nor these
+        prefixes = fields.pop("conditional_prefixes")
         second = json.dumps(prefixes).encode() if prefixes else None
         key, value, facts = slot, json.dumps(bridges) if bridges else None, json.dumps(fields)
     else:
@@ -541,7 +546,8 @@ def decode_row(columns: Row, offsets: ClockOffsets, origin: Callable[[int], Orig
         content = Member(
             **json.loads(facts),
             bridges=tuple(json.loads(value or "[]")),
-            is_standalone=bool(first),
+            is_standalone=bool((first or 0) & _STANDALONE),
+            is_retired=bool((first or 0) & _RETIRED),
             conditional_prefixes=tuple(json.loads(second or "[]")),
         )
     else:

@@ -628,6 +628,7 @@ def _write_member(record: Record, _: _Index) -> _Written:
         "bridges": member.bridges,
         "is_standalone": member.is_standalone,
         "conditional_prefixes": member.conditional_prefixes,
+        "is_retired": member.is_retired,
     }
     tags = sum(_size_of(key) + _size_of(value) + 8 for key, value in member.tags.items())
     return (
@@ -658,6 +659,7 @@ def _read_member(message: Any, origin: Origin, _: list[Origin]) -> _Read:
         tuple(message.bridges),
         message.is_standalone,
         tuple(message.conditional_prefixes),
+        message.is_retired,
     )
 
 

@@ -68,17 +68,23 @@ def _match_settings(tags: Mapping[str, object], values: _Values) -> Iterator[tup
 
 
 def list_ignored_variables(environ: Mapping[str, str], values: _Values) -> Iterator[str]:
-    """Yield a warning for each variable that seems to configure the node, and does not."""
+    """Yield a warning for each variable that seems to configure the node, and may be meant for another program."""
     is_secured = values["cluster_key_file"] or values["client_tls_cert"] or values["access_file"]
+    for variable in sorted(filter(environ.get, _CLIENT_VARIABLES)) if not is_secured else ():
+        advice = f"to secure the node, set {_CLIENT_VARIABLES[variable]}"
+        yield f"{variable} (environment): only clients read this variable; {advice}"
+    yield from list_misspelled_variables(environ, values, "DEFAULT_")
+
+
+def list_misspelled_variables(environ: Mapping[str, str], names: Collection[str], prefix: str = "") -> Iterator[str]:
+    """Yield a problem for each variable that nearly spells a setting, such as one in lower case."""
     for variable in sorted(filter(environ.get, environ)):
-        prefix, found, rest = variable.upper().replace("-", "_").replace(".", "_").partition("GOSSIP_")
-        if variable in _CLIENT_VARIABLES and not is_secured:
-            advice = f"to secure the node, set {_CLIENT_VARIABLES[variable]}"
-            yield f"{variable} (environment): only clients read this variable; {advice}"
-        elif found and prefix in ("", "DEFAULT_") and (name := _find_setting(rest.lower(), values)):
+        start, found, rest = variable.upper().replace("-", "_").replace(".", "_").partition("GOSSIP_")
+        is_reported = variable.startswith("GOSSIP_")  # as an unknown setting, unless another program reads it
+        if found and start == prefix and not is_reported and (name := _find_setting(rest.lower(), names)):
             meant = f"{prefix}GOSSIP_{name.upper()}"
             if variable != meant and meant not in environ:
-                yield f"{variable} (environment): has no effect; did you mean {meant}?"
+                yield f"{variable} (environment): has no effect; did you mean {meant}? Rename or unset it"
 
 
 def _find_setting(word: str, names: Collection[str]) -> str:

@@ -231,6 +231,7 @@ def load(
     suspicious = [*collected.suspicious, *_replace_missing_engine(values, sources)]
     for name, value in (arguments or {}).items():
         set_value(name, "argument", value, SETTINGS[name].rule.check)
+    problems += ineffective.list_misspelled_variables(environ, SETTINGS)
     problems += ineffective.list_misplaced_settings(below_tags, f"file {path}", values)
     if readable:
         valid = {name: value for name, value in values.items() if name not in collected.invalid}

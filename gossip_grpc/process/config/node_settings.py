@@ -247,12 +247,6 @@ class NodeSettings:
         flag="--data-dir",
         default="in memory only",
     )
-    stay_retired: Switch = _setting(  # noqa: RUF009 - it makes the field
-        "off",
-        rule=Choice(words=get_args(Switch)),
-        help="Whether a node refuses to start from a data directory that was retired with `gossip-grpc leave --wait`.",
-        trade_off="With off, a supervisor or a reboot brings a retired node back, and its disk gets new writes.",
-    )
     join: tuple[str, ...] = _setting(
         (),
         rule=AddressList(),

@@ -70,8 +70,10 @@ def test_a_duplicate_address_is_reported() -> None:
     call = Call(Peer("x:1", "b"), ProbeRequest(B))
     for number in range(1, 2 * ONE_WAY_THRESHOLD):
         engine.on_message(B, "x:1", beat(number), number)
-        engine.on_probe_reply(call, C, "x:1", _reached(), number)
-    assert "cannot be called at x:1, which it advertises (c answers there)" in engine.reachability.describe_problem("b")
+        engine.on_failure(call, "c has that address", number, silence=UnreachableReason.REPLACED)
+    assert "cannot be called at x:1, which it advertises (c has that address)" in engine.reachability.describe_problem(
+        "b"
+    )
     assert engine.reachability.describe_problem("c") == ""
 
 

@@ -1,9 +1,13 @@
 """An address or a disk that passes to another node never merges two clusters."""
 
+import asyncio
+from contextlib import AsyncExitStack
+
 import pytest
 
 from gossip_grpc import AsyncClient, Node
 from tests.support.nodes import config, settle, until
+from tests.support.ports import free_ports
 
 
 def count_refusals(node):
@@ -77,3 +81,26 @@ async def test_a_stranger_at_the_address_of_a_stopped_member_is_no_problem_of_th
             await until(lambda: count_refusals(stranger) >= 2)
             assert not (await a.status()).problems
             assert "stranger" not in a.engine.store.members()
+
+
+@pytest.mark.parametrize("restart", ["never", "before", "after"])
+async def test_a_new_cluster_may_reuse_the_name_and_address_of_a_retired_member(tmp_path, restart):
+    settings = config("a", data_dir=str(tmp_path), peer_listen=free_ports(1)[0])
+    async with AsyncExitStack() as running:
+
+        async def restart_a():
+            await running.aclose()
+            return await running.enter_async_context(Node(settings))
+
+        a = await restart_a()
+        async with Node(config("b", a)) as b, AsyncClient(b.client_address) as client:
+            await settle(a, b)
+            address = b.peer_address
+            if restart == "before":
+                await settle(a := await restart_a(), b)
+            await client.leave(wait=True)
+        if restart == "after":
+            a = await restart_a()
+        async with Node(config("b", peer_listen=address)) as reused:
+            await asyncio.sleep(5 * settings.gossip_interval)  # a calls a stopped member in every interval
+            assert list(reused.engine.store.members()) == ["b"]

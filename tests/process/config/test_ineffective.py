@@ -29,7 +29,6 @@ ANYONE = '[[client]]\nanyone = true\nrole = "read"\n'
         ('history_retention = "1d"', {}, "has no effect without history_prefixes"),
         ("client_tls = false", {}, "client_tls (file"),
         ('insecure = true\ncluster_key_file = "k"', {}, "keeps TLS on"),
-        ("", {"gossip_access_file": "a"}, "did you mean GOSSIP_ACCESS_FILE?"),
         ("", {"DEFAULT_GOSSIP_DATADIR": "a"}, "did you mean DEFAULT_GOSSIP_DATA_DIR?"),
         ("", {"GOSSIP_TOKEN": "secret"}, "to secure the node, set access_file"),
     ],
@@ -63,6 +62,12 @@ def test_a_setting_below_tags_is_an_error(tmp_path, line, name, environ) -> None
     (file := tmp_path / "node.toml").write_text(f'[ tags ]  # of this node\nrole = "cache"\n\n{line}')
     with pytest.raises(ConfigError, match=rf"does not set {name}; move the line above \[tags\]"):
         load(flags={}, environ=environ, file=file)
+
+
+@pytest.mark.parametrize("variable", ["gossip_access_file", "GOSSIP-ACCESS-FILE"])
+def test_a_misspelled_variable_is_an_error(variable) -> None:
+    with pytest.raises(ConfigError, match="did you mean GOSSIP_ACCESS_FILE"):
+        load(flags={}, environ={variable: "access.toml"}, file=None)
 
 
 def test_an_inline_tag_may_have_the_name_of_a_setting(tmp_path) -> None:
