@@ -25,8 +25,9 @@ func addOne(entry *gossipv1.Entry) (*gossipv1.Value, error) {
 
 func TestUpdatesAtTwoNodesLoseNothing(t *testing.T) {
 	t.Parallel()
-	nodes, _ := startCluster(t, 2)
-	clients := []*gossip.Client{connect(t, nodes[0].Address), connect(t, nodes[1].Address)}
+	first := startNode(t, "n0", "--initial-voters", "n0,n1")
+	second := startNode(t, "n1", "--initial-voters", "n0,n1", "--join", first.Peer)
+	clients := []*gossip.Client{connect(t, first.Address), connect(t, second.Address)}
 	var writers sync.WaitGroup
 	for _, client := range clients {
 		writers.Add(1)
