@@ -84,7 +84,9 @@ async def test_a_death_and_a_write_are_seen_without_a_reload(browser: Any) -> No
     try:
         for name in ("n1", "n2", "n3", "n4"):
             join = ("--join", nodes[0].peer_address) if nodes else ("--http-listen", "127.0.0.1:0")
-            nodes.append(await NodeProcess.start("--node-id", name, "--profile", "local", *join))
+            nodes.append(
+                await NodeProcess.start("--node-id", name, "--profile", "local", "--initial-voters", "n1,n2,n3", *join)
+            )
         address = (await nodes[0].wait_for_log("node started"))["http_address"]
         page = await browser.new_page()
         page.set_default_timeout(MILLISECONDS)

@@ -77,7 +77,7 @@ async function tryChange(key, current, put) {
   } catch (error) {
     if (error.reason === "CONDITION_FAILED") return false;
     const risk = "Without the check, a change that somebody else has just made can be overwritten.";
-    if (error.reason === "NO_VOTERS" && (await confirm(`“${key}” cannot be checked`, "Write without the check", error.message, risk))) {
+    if (error.reason === "NO_VOTERS" && (await confirm(`${quoted(key)} cannot be checked`, "Write without the check", error.message, risk))) {
       return writeUnchecked();
     }
     throw error;
