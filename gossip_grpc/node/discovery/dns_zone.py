@@ -179,16 +179,13 @@ class DnsZone:
             instances.check_service(name)
         except LocalError:
             raise NoSuchNameError from None
-        if next(instances.iter_instances(store, name), None) is None:
+        healthy = self._healthy_instances(name, zone)
+        if not healthy and next(instances.iter_instances(store, name), None) is None:
             self._require_all_instances()
             raise NoSuchNameError
         wanted = ".".join(tags)
         # DNS names are case-insensitive, so tags are compared in lower case.
-        found = [
-            instance
-            for instance in self._healthy_instances(name, zone)
-            if not wanted or wanted in {tag.lower() for tag in instance.tags}
-        ]
+        found = [instance for instance in healthy if not wanted or wanted in {tag.lower() for tag in instance.tags}]
         if not found:
             self._require_all_instances()
         return self._instance_records(found, zone)
