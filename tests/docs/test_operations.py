@@ -175,7 +175,7 @@ async def test_a_cluster_is_stopped_gets_tls_and_is_monitored_as_the_guides_say(
     )
     assert (await one.follow(by_prefix), await one.follow(by_value)) == ("780 flags\n", "2 flags/b\n2 flags/a\n")
 
-    await two.power_off()
+    await two.run("systemctl stop gossip-grpc")  # after a crash, the other node would not be in sync
     await one.run("umask 077 && gossip-grpc key new > staging.key")
     async with Node(config(client_listen=two.localize("10.0.0.2:7947"), cluster_key_file="staging.key")) as staging:
         await follow(one, "storage.md", "Copying a prefix to another cluster")
