@@ -18,7 +18,7 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Generic, NamedTuple, Protocol, TypeVar
 
 from xxhash import xxh3_64_intdigest
 
@@ -29,12 +29,13 @@ from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, finish_step, try_reserve_room
 from gossip_grpc.node.watch.batches import ResponseBatcher
+from gossip_grpc.node.watch.feeds import Feed, Interest
 from gossip_grpc.node.watch.log import LogEntry, R, ResponseCache, T, WatchLog
 from gossip_grpc.node.wire.common import encode_sync_state
 
 MAX_WATCHER_LAG = 1_000
-"""Entries by which a watcher may lag for longer than `SLOW_WATCHER_TIMEOUT`, in addition to its backlog when it
-resumed.
+"""Entries of its feed by which a watcher may lag for longer than `SLOW_WATCHER_TIMEOUT`, in addition to its backlog
+when it resumed.
 
 The timeout is needed because one step can log many more entries, for example when a partition heals.
 """
@@ -59,12 +60,8 @@ class WatchView(Protocol[T, R_co]):
     is_current: bool
 
     @property
-    def kind(self) -> object:
-        """The type of the log items that this view follows."""
-
-    @property
-    def prefix(self) -> str:
-        """The prefix of the watched keys."""
+    def interest(self) -> Interest:
+        """The log items that this view follows."""
 
     def snapshot_chunks(self) -> Iterator[Iterable[R_co]]:
         """Yield the snapshot in chunks. Each chunk is read from the store only when it is requested.
@@ -112,15 +109,12 @@ class WatchSource(Protocol[T]):
     def refresh(self, *, if_store_changed: bool = False) -> None:
         """Log all changes up to now. With `if_store_changed`, return early if the store's version is the same."""
 
-    def resume_after(self, view: WatchView[T, Any], number: int) -> int | None:
-        """Return the entry after which a watcher at `number` continues, or None if it would miss a change."""
-
 
 async def follow_log(
     source: WatchSource[T],
     view: WatchView[T, R],
     given: str,
-    admitted: AbstractContextManager[None],
+    admitted: AbstractContextManager[Feed],
     *,
     report_sync: bool = False,
     batcher: ResponseBatcher | None = None,
@@ -131,7 +125,7 @@ async def follow_log(
     Args:
         view: builds this watcher's responses.
         given: the watcher's resume token, or an empty string.
-        admitted: holds the watcher's slot.
+        admitted: holds the watcher's slot and its feed.
         report_sync: whether to report changes of the node's sync status.
         batcher: None if the watcher needs one message for each response.
         has_permissions: as in `Watchers`.
@@ -141,22 +135,23 @@ async def follow_log(
         LimitError: the watcher is too slow.
         NotReadyError: the node is stopping.
     """
-    with admitted:
+    with admitted as feed:
         log, engine, loop = source.log, source.engine, asyncio.get_running_loop()
         token = _parse_token(view, given, has_permissions=has_permissions) if given else None
         if report_sync and engine.sync_state.status is SyncStatus.SYNCING:
             yield view.sync_marker("", encode_sync_state(engine.sync_state, loop.time()))
         await _wait_until_ready(source)
         source.refresh()
-        start, cause = _find_start(source, view, token)
+        start, cause = _find_start(source, view, feed, token)
         snapshot = view.snapshot_chunks() if start is None else None
         if token and snapshot is not None:
             yield view.reset_marker(cause) if view.has_scope(token.checksum) else view.rescope_marker(cause)
         source.refresh()  # the store may have changed while the RESET was sent
-        cursor = _Cursor(source, view, snapshot, log.number if start is None else start)
+        cursor = _Cursor(source, view, feed, snapshot, log.number if start is None else start)
         position = log.register_reader()
         while True:
             source.refresh(if_store_changed=view.is_current)
+            cursor.last = log.skip_others(feed, cursor.last)
             if (marker := cursor.next_marker(cause, report_sync=report_sync)) is not None:
                 yield marker
                 continue
@@ -164,11 +159,11 @@ async def follow_log(
                 for response in cursor.last_responses():
                     yield response
                 raise _stopping_error(cursor.resume_token())
-            if log.is_too_slow(cursor.last, cursor.slack, loop.time()):
-                raise _slow_watcher_error(log.number - cursor.last, cursor.resume_token())
+            if log.is_too_slow(feed, cursor.last, cursor.slack, loop.time()):
+                raise _slow_watcher_error(feed, cursor.last, cursor.resume_token())
             if cursor.last == log.number and cursor.snapshot is None:
                 position.last = None
-                cursor.last = max(cursor.last, await log.waits.wait(view.kind, view.prefix) - 1)
+                await log.waits.wait(feed)
                 continue
             position.last = cursor.last if cursor.last < log.number else position.last
             if batcher is not None and (pause := batcher.take_pause(loop.time())):
@@ -194,12 +189,18 @@ class _Cursor(Generic[T, R]):
     """
 
     def __init__(
-        self, source: WatchSource[T], view: WatchView[T, R], snapshot: Iterator[Iterable[R]] | None, last: int
+        self,
+        source: WatchSource[T],
+        view: WatchView[T, R],
+        feed: Feed,
+        snapshot: Iterator[Iterable[R]] | None,
+        last: int,
     ) -> None:
         self.snapshot = snapshot
         self.last = last
         self.has_asked_for_room = False
-        self.slack = float("inf") if snapshot is not None else MAX_WATCHER_LAG + source.log.number - last
+        self.slack = float("inf") if snapshot is not None else MAX_WATCHER_LAG + feed.count_after(last)
+        self._feed = feed
         self._source = source
         self._view = view
         self._checksum = scope_checksum(view.scope) + view.narrowing
@@ -242,20 +243,16 @@ class _Cursor(Generic[T, R]):
         """Return the responses for the next log entries or, if the watcher is caught up, the next snapshot chunk."""
         log = self._source.log
         if self.snapshot is None or self.last < log.number:
-            batch = log.read_after(self.last)
+            batch = log.read_after(self._feed, self.last)
             self.has_asked_for_room = len(batch) > 1 or batch[0].size > FREE_RESPONSE_BYTES
-            if self.has_asked_for_room and not try_reserve_room(self._count_own_bytes(batch)):
+            if self.has_asked_for_room and not try_reserve_room(sum([entry.size for entry in batch])):
                 return ()
-            self.last = batch[-1].number
+            self.last = log.skip_others(self._feed, batch[-1].number)
             return self._view.change_responses(batch, self.resume_token, log.responses)
         self.has_asked_for_room, chunk = True, next(self.snapshot, None)
         if chunk is None:
             self.snapshot, self._mark, self.slack = None, self.last, MAX_WATCHER_LAG
         return chunk or ()
-
-    def _count_own_bytes(self, batch: list[LogEntry[T]]) -> int:
-        kind, prefix = self._view.kind, self._view.prefix
-        return sum([each.size for each in batch if type(each.item) is kind and each.item.key.startswith(prefix)])
 
     def last_responses(self) -> Iterable[R]:
         """Return the watcher's final responses when the node stops."""
@@ -268,7 +265,7 @@ async def _wait_until_ready(source: WatchSource[T]) -> None:
     while source.engine.sync_state.status is SyncStatus.SYNCING:
         if source.log.closed:
             raise _stopping_error("")
-        await source.log.waits.wait(SyncStatus, "")  # no log item has this kind
+        await source.log.waits.wait(SyncStatus)  # only `wake_all` ends this
 
 
 def _stopping_error(token: str) -> NotReadyError:
@@ -276,7 +273,8 @@ def _stopping_error(token: str) -> NotReadyError:
     return NotReadyError("the node is stopping; watch another one", reason=Reason.STOPPING, metadata=metadata)
 
 
-def _slow_watcher_error(behind: int, token: str) -> LimitError:
+def _slow_watcher_error(feed: Feed, last: int, token: str) -> LimitError:
+    behind = f"{'more than ' if last < feed.complete_after else ''}{feed.count_after(last)}"
     advice = "resume with its token" if token else "start over"
     return LimitError(
         f"this watcher is {behind} events behind; {advice}, and read faster",
@@ -292,7 +290,9 @@ class _Token(NamedTuple):
     checksum: str  # of the scope and its narrowing
 
 
-def _find_start(source: WatchSource[T], view: WatchView[T, R], token: _Token | None) -> tuple[int | None, str]:
+def _find_start(
+    source: WatchSource[T], view: WatchView[T, R], feed: Feed, token: _Token | None
+) -> tuple[int | None, str]:
     """Return the entry number to resume after, or None if a snapshot is needed, and an explanation for the client."""
     if token is None:
         return None, f"these are all {view.noun}"
@@ -302,9 +302,9 @@ def _find_start(source: WatchSource[T], view: WatchView[T, R], token: _Token | N
     if (node_id, life) != (source.node_id, source.run_id):
         whose = f"another run of {node_id}" if node_id == source.node_id else f"node {node_id}"
         return None, f"the token is from {whose}, so these are all {view.noun}"
-    if (start := source.resume_after(view, number)) is None:
+    if not source.log.can_resume(feed, number):
         return None, f"the changes after the token are no longer retained, so these are all {view.noun}"
-    return start, "resumed"
+    return number, "resumed"
 
 
 def _parse_token(view: WatchView[T, R], token: str, *, has_permissions: bool) -> _Token:

@@ -20,9 +20,9 @@ from gossip_grpc.core.model.changes import CounterUpdate, EventUpdate, RegisterU
 from gossip_grpc.core.model.records import Record, value_of
 from gossip_grpc.node.watch.batches import BatchCache, ResponseBatcher
 from gossip_grpc.node.watch.cursor import WatchView, follow_log
-from gossip_grpc.node.watch.log import ENTRY_OVERHEAD_BYTES, LogEntry, R, WatchLog
-from gossip_grpc.node.watch.notices import EventNotices, GapNotice, Notice
-from gossip_grpc.node.watch.prefixes import WatchedPrefixes
+from gossip_grpc.node.watch.feeds import Feed, Interest
+from gossip_grpc.node.watch.log import ENTRY_OVERHEAD_BYTES, R, WatchLog
+from gossip_grpc.node.watch.notices import EventNotices, GapNotice, Notice, PositionNotice
 from gossip_grpc.node.watch.quota import Watchers
 
 MAX_LOG_ENTRIES = 100_000
@@ -55,7 +55,9 @@ class KeyLog:
     """
 
     def __init__(self, engine: Engine, watchers: Watchers) -> None:
-        self.log: WatchLog[Update | Notice | _PrefixesExpired] = WatchLog(MAX_LOG_ENTRIES, MAX_LOG_BYTES, self._on_drop)
+        self.log: WatchLog[Update | Notice | _PrefixesExpired] = WatchLog(
+            MAX_LOG_ENTRIES, MAX_LOG_BYTES, lambda item: type(item) is PositionNotice
+        )
         self.node_id = engine.store.origin.node_id
         self.run_id = watchers.run_id
         self.is_recording = False
@@ -65,7 +67,6 @@ class KeyLog:
         self._watchers = watchers
         watchers.logs.append(self.log)
         self._count = 0
-        self._prefixes = WatchedPrefixes()
         self._batches = BatchCache()
         self._next_trim = -math.inf
         self._version = -1  # of the store, at the last refresh
@@ -81,11 +82,12 @@ class KeyLog:
         self._add_notice(self.notices.take_gap())
         if updates := self.engine.store.changes.take_updates():
             try:
-                watched = [update for update in updates if self._prefixes.matching(type(update), update.key)]
-                self.log.add([(update, _update_size(update)) for update in watched], asyncio.get_running_loop().time())
+                log, at = self.log, asyncio.get_running_loop().time()
+                for update in updates:
+                    if feeds := log.feeds.matching(type(update), update.key):
+                        log.add(update, _update_size(update), at, feeds)
             except Exception:  # watchers would miss these changes, so force them to take a new snapshot
                 self.log.clear()
-                self._prefixes.invalidate_tokens(self.log.number)
                 raise
         if self.is_recording and (now := asyncio.get_running_loop().time()) >= self._next_trim:
             self.trim(now)
@@ -93,7 +95,7 @@ class KeyLog:
         if self.engine.sync_state.status is not self._sync_status:
             self._sync_status = self.engine.sync_state.status
             for log in self._watchers.logs:
-                log.wake_watchers()
+                log.waits.wake_all()
 
     def trim(self, now: float) -> None:
         """Drop old entries, and stop recording the prefixes that have had no watcher for `LOG_LINGER_SECONDS`."""
@@ -103,26 +105,14 @@ class KeyLog:
         self.log.trim(now, RETAINED_LOG_BYTES)
 
     def _expire_prefixes(self, now: float) -> None:
-        if self._prefixes.expire_idle(now - LOG_LINGER_SECONDS):
-            self.log.add([(_PrefixesExpired(), ENTRY_OVERHEAD_BYTES)], now)
-
-    def resume_after(self, view: WatchView[Any, Any], number: int) -> int | None:
-        """Return the entry after which a watcher at `number` continues, or None if it would miss a change."""
-        if not self._prefixes.get(view.kind, view.prefix).complete_after <= number <= self.log.number:
-            return None
-        return max(number, self.log.number - len(self.log))
-
-    def _on_drop(self, entry: LogEntry[Any]) -> None:
-        if type(entry.item) is GapNotice:
-            self._prefixes.invalidate_tokens(entry.number, EventUpdate)
-        for watched in self._prefixes.matching(type(entry.item), entry.item.key):
-            watched.complete_after = max(watched.complete_after, entry.number)
+        if self.log.feeds.expire_idle(now - LOG_LINGER_SECONDS):
+            self.log.add(_PrefixesExpired(), ENTRY_OVERHEAD_BYTES, now, ())
 
     def _add_notice(self, notice: Notice | None) -> None:
         if notice is not None and self.is_recording:
             size = ENTRY_OVERHEAD_BYTES * (1 if isinstance(notice, GapNotice) else 1 + len(notice.position))
-            self.log.add([(notice, size)], asyncio.get_running_loop().time())
-            self.log.waits.wake_kind(EventUpdate, self.log.number)
+            subscribers = tuple(feed for feed in self.log.feeds if feed.interest.kind is EventUpdate)
+            self.log.add(notice, size, asyncio.get_running_loop().time(), subscribers)
 
     def close(self) -> None:
         """Disconnect all watchers, and discard the log once the last one has ended.
@@ -149,9 +139,9 @@ class KeyLog:
             LimitError: there are too many watchers, or this one is too slow.
             NotReadyError: the node is stopping.
         """
-        admitted = self.track_watcher(client, view.kind, view.prefix)
+        admitted = self.track_watcher(client, view.interest)
         batcher = (
-            ResponseBatcher(self._batches, lambda: self._prefixes.get(view.kind, view.prefix).watchers, batch_interval)
+            ResponseBatcher(self._batches, lambda: self.log.feeds.get(view.interest).watchers, batch_interval)
             if allow_batches
             else None
         )
@@ -166,19 +156,19 @@ class KeyLog:
         )
 
     @contextmanager
-    def track_watcher(self, client: str, kind: object, prefix: str) -> Iterator[None]:
+    def track_watcher(self, client: str, interest: Interest) -> Iterator[Feed]:
         """Hold a watch slot, and keep the log recording while there are watchers."""
         with self._watchers.admit(client):
             self._set_recording(on=True)
             self._count += 1
-            watched = self._prefixes.acquire(kind, prefix, self.log.number)
+            feed = self.log.feeds.acquire(interest, self.log.number)
             loop = asyncio.get_running_loop()
             self._expire_prefixes(loop.time())
             try:
-                yield
+                yield feed
             finally:
                 self._count -= 1
-                self._prefixes.release(watched, loop.time())
+                self.log.feeds.release(feed, loop.time())
                 if self.log.closed:
                     self._set_recording(on=self._count > 0)
                 elif not self._count:
@@ -195,9 +185,8 @@ class KeyLog:
             self.engine.store.changes.set_watched(on=on)
             if not on:
                 self.notices.tracks_positions = False
-                self._prefixes.expire_idle(math.inf)
+                self.log.feeds.expire_idle(math.inf)
                 self.log.clear()
-                self._prefixes.invalidate_tokens(self.log.number)
 
 
 def _update_size(update: Update) -> int:

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable
 from typing import Any, Generic, NamedTuple, Protocol, TypeVar
 from weakref import WeakSet
 
 from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_KEYS, is_same_batch
 from gossip_grpc.core.model.changes import RegisterUpdate
-from gossip_grpc.node.watch.wakeups import PrefixWaits
+from gossip_grpc.node.watch.feeds import Feed, Feeds
+from gossip_grpc.node.watch.wakeups import Waits
 
 SLOW_WATCHER_TIMEOUT = 5.0
 """Seconds that an entry may stay unread by a watcher that lags by more than `MAX_WATCHER_LAG`."""
@@ -21,6 +22,9 @@ _TRIM_BATCH_SIZE = 2_000
 
 ENTRY_OVERHEAD_BYTES = 500
 """Memory of a change and its record, excluding the key and the values."""
+
+_BYTES_PER_FEED = 24
+"""Memory for listing an entry in one feed."""
 
 MAX_SHARED_RESPONSES, MAX_SHARED_BYTES = 256, 8 << 20
 """Limits of a `ResponseCache`: its responses, and the bytes of their keys and values."""
@@ -43,12 +47,13 @@ R = TypeVar("R")
 
 
 class LogEntry(NamedTuple, Generic[T]):
-    """A log item with its sequence number, its time and its approximate size in bytes."""
+    """A log item with its sequence number, its time, its approximate size in bytes, and the feeds that list it."""
 
     number: int
     at: float
     item: T
     size: int
+    feeds: tuple[Feed, ...]
 
 
 class ReadPosition:
@@ -91,40 +96,43 @@ class WatchLog(Generic[T]):
     Args:
         most: the maximum number of entries.
         most_bytes: the maximum total size of the entries. A single entry may exceed it.
-        on_drop: called with each entry that is dropped because of its age or a limit.
+        is_dispensable: whether a watcher may miss an item.
 
     Attributes:
-        waits: the watchers that are caught up.
+        feeds: the index of the entries by what is watched.
+        waits: the watchers that are caught up, by their feed.
         responses: the responses that watchers share.
     """
 
     def __init__(
-        self, most: int, most_bytes: float = float("inf"), on_drop: Callable[[LogEntry[T]], None] | None = None
+        self, most: int, most_bytes: float = float("inf"), is_dispensable: Callable[[T], bool] = lambda _: False
     ) -> None:
-        self._on_drop = on_drop
+        self._is_dispensable = is_dispensable
         self.number = 0
         self.size = 0
         self.closed = False
         self._max_entries = most
         self._max_bytes = most_bytes
         self._entries: dict[int, LogEntry[T]] = {}  # by number, so that a watcher finds its position in O(1)
-        self.waits = PrefixWaits()
+        self.feeds = Feeds()
+        self.waits = Waits()
         self.responses = ResponseCache()
         self._positions: WeakSet[ReadPosition] = WeakSet()  # of the active watchers
 
     def __len__(self) -> int:
         return len(self._entries)
 
-    def add(self, items: Iterable[tuple[T, int]], at: float) -> None:
-        """Append items with their sizes, and wake the matching watchers."""
+    def add(self, item: T, size: int, at: float, feeds: tuple[Feed, ...]) -> None:
+        """Append an item for some feeds, and wake their watchers."""
         entries = self._entries
-        for item, size in items:
-            self.number += 1
-            entries[self.number] = LogEntry(self.number, at, item, size)
-            self.size += size
-            while len(entries) > self._max_entries or (self.size > self._max_bytes and len(entries) > 1):
-                self._drop_oldest()
-            self.waits.wake(type(item), item.key, self.number)
+        self.number += 1
+        entries[self.number] = LogEntry(self.number, at, item, size, feeds)
+        self.size += size + _BYTES_PER_FEED * len(feeds)
+        for feed in feeds:
+            feed.append(self.number)
+            self.waits.wake(feed)
+        while len(entries) > self._max_entries or (self.size > self._max_bytes and len(entries) > 1):
+            self._drop_oldest()
 
     def trim(self, now: float, retained_bytes: int) -> None:
         """Shrink the log towards a size. Entries within `LOG_RETENTION`, or ahead of a reading watcher, remain."""
@@ -137,9 +145,12 @@ class WatchLog(Generic[T]):
 
     def _drop_oldest(self) -> None:
         entry = self._entries.pop(self.number - len(self._entries) + 1)
-        self.size -= entry.size
-        if self._on_drop is not None:
-            self._on_drop(entry)
+        self.size -= entry.size + _BYTES_PER_FEED * len(entry.feeds)
+        is_loss = not self._is_dispensable(entry.item)
+        for feed in entry.feeds:
+            feed.drop_oldest()
+            if is_loss:
+                feed.complete_after = entry.number
 
     def _slowest_position(self) -> int:
         return min((place.last for place in self._positions if place.last is not None), default=self.number)
@@ -149,16 +160,14 @@ class WatchLog(Generic[T]):
         self._entries = {}
         self.size, self.responses = 0, ResponseCache()
         self.number += 1
+        for feed in self.feeds:
+            feed.restart(self.number)
         self.waits.wake_all()
 
     def close(self) -> None:
         """Disconnect all watchers."""
         self.closed = True
-        self.wake_watchers()
-
-    def wake_watchers(self) -> None:
-        """Wake the idle watchers without a new entry, so that they check the node's state."""
-        self.waits.wake_all(self.number + 1)
+        self.waits.wake_all()
 
     def register_reader(self) -> ReadPosition:
         """Return the position of a new watcher. The log tracks it as long as the watcher holds a reference."""
@@ -171,38 +180,42 @@ class WatchLog(Generic[T]):
         waiting = self._entries.get(self._slowest_position() + 1)
         return now - waiting.at if waiting else 0.0
 
-    def has_entries_after(self, number: int) -> bool:
-        """Whether the log still has all entries after this number."""
-        return self.number - len(self._entries) <= number <= self.number
+    def can_resume(self, feed: Feed, number: int) -> bool:
+        """Whether the log still has all of a feed's entries after this number."""
+        return feed.complete_after <= number <= self.number
 
-    def read_after(self, number: int) -> list[LogEntry[T]]:
-        """Return the next batch of entries after a number. It is a copy, since the log may change while it is sent."""
+    def skip_others(self, feed: Feed, number: int) -> int:
+        """Return the number before a feed's next entry, or else the log's last one. It never skips a lost entry."""
+        if number < feed.complete_after or number == self.number:
+            return number
+        following = feed.numbers_after(number, 1)
+        return following[0] - 1 if following else self.number
+
+    def read_after(self, feed: Feed, number: int) -> list[LogEntry[T]]:
+        """Return a feed's next batch of entries. It is a copy, since the log may change while it is sent."""
         found: list[LogEntry[T]] = []
         size = 0
-        for following in range(number + 1, min(number + _MAX_BATCH_ENTRIES, self.number) + 1):
+        for following in feed.numbers_after(number, _MAX_BATCH_ENTRIES + MAX_ATOMIC_KEYS):
             entry = self._entries[following]
             size += entry.size
-            if found and size > _MAX_BATCH_BYTES:
+            is_full = len(found) >= _MAX_BATCH_ENTRIES or size > _MAX_BATCH_BYTES
+            # A view finds the end of an atomic batch in one read, and no marker may come between its changes.
+            if found and is_full and not continues_batch(found[-1].item, entry.item):
                 break
             found.append(entry)
-        # A view finds the end of an atomic batch in one read, and no marker may come between its changes.
-        for following in range(number + len(found) + 1, min(number + len(found) + MAX_ATOMIC_KEYS, self.number) + 1):
-            if not continues_batch(found[-1].item, self._entries[following].item):
-                break
-            found.append(self._entries[following])
         return found
 
-    def keys_after(self, number: int, prefix: str) -> Iterator[str]:
-        """Yield the keys with a prefix from all entries after a number."""
-        for following in range(number + 1, self.number + 1):
-            if (key := self._entries[following].item.key).startswith(prefix):
-                yield key
+    def keys_after(self, feed: Feed, number: int) -> list[str]:
+        """Return the keys of all of a feed's entries after a number."""
+        return [self._entries[following].item.key for following in feed.numbers_after(number, len(self))]
 
-    def is_too_slow(self, number: int, slack: float, now: float) -> bool:
-        """Whether to disconnect a watcher that has read up to `number`, and may lag by `slack` entries."""
-        if not self.has_entries_after(number):
+    def is_too_slow(self, feed: Feed, number: int, slack: float, now: float) -> bool:
+        """Whether to disconnect a watcher that has read up to `number`, and may lag by `slack` entries of its feed."""
+        if number < feed.complete_after:
             return True  # its next entries have been dropped
-        return self.number - number > slack and now - self._entries[number + 1].at > SLOW_WATCHER_TIMEOUT
+        if self.number - number <= slack or feed.count_after(number) <= slack:
+            return False
+        return now - self._entries[feed.numbers_after(number, 1)[0]].at > SLOW_WATCHER_TIMEOUT
 
 
 def continues_batch(item: object, following: object) -> bool:

@@ -7,11 +7,11 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice, starmap, zip_longest
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
-from gossip_grpc.common.prefixes import find_common_prefix
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
 from gossip_grpc.core.engine import Engine
@@ -25,8 +25,9 @@ from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, event_pb2, kv_pb2, set_pb2
 from gossip_grpc.node.response_budget import try_reserve_room
 from gossip_grpc.node.watch.batches import PackedResponses
-from gossip_grpc.node.watch.cursor import WatchView, follow_log, scope_checksum
+from gossip_grpc.node.watch.cursor import follow_log, scope_checksum
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
+from gossip_grpc.node.watch.feeds import Feed, Interest
 from gossip_grpc.node.watch.key_log import event_size
 from gossip_grpc.node.watch.log import ENTRY_OVERHEAD_BYTES, LogEntry, ResponseCache, WatchLog, continues_batch
 from gossip_grpc.node.watch.notices import GapNotice, Notice, PositionNotice
@@ -140,7 +141,7 @@ class _PrefixView(_Markers[R], Generic[U, P, R]):
         self.scope = f"{self.call} {prefix}"
         self._store = store
         self._parts = parts or (prefix,)
-        self.prefix = find_common_prefix(self._parts)
+        self.interest = Interest(self.kind, self._parts)
         if self._parts != (prefix,):
             self.narrowing = scope_checksum(repr(self._parts))
         self._reached: P | None = None  # the snapshot's last position; None once it is complete
@@ -148,16 +149,13 @@ class _PrefixView(_Markers[R], Generic[U, P, R]):
     def change_responses(
         self, entries: list[LogEntry[Update]], token: Callable[[int], str], cache: ResponseCache
     ) -> Iterable[R]:
-        """Return the responses for the matching changes that the snapshot has already passed."""
+        """Return the responses for the changes that the snapshot has already passed."""
         found = self._select_entries(entries)
         return (cache.get_or_build(entry, token(entry.number), self._build_response) for entry in found)
 
-    def _select_entries(self, entries: list[LogEntry[Update]]) -> list[Any]:
-        kind, parts, reached = self.kind, self._parts, self._reached
-        found: list[Any] = [entry for entry in entries if type(entry.item) is kind and entry.item.key.startswith(parts)]
-        if reached is not None:
-            found = [entry for entry in found if self._position_of(entry.item) <= reached]
-        return found
+    def _select_entries(self, entries: list[LogEntry[Any]]) -> list[Any]:
+        reached = self._reached
+        return entries if reached is None else [entry for entry in entries if self._position_of(entry.item) <= reached]
 
     def _build_response(self, entry: LogEntry[Any], token: str) -> R:
         response: Any = self._encode_update(entry.item, token)
@@ -206,8 +204,8 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
     def change_responses(
         self, entries: list[LogEntry[Update]], token: Callable[[int], str], cache: ResponseCache
     ) -> Iterable[Any]:
-        """Return the responses for changes of clients' keys, without the reserved ones."""
-        found = self._select_entries([entry for entry in entries if entry.item.key > LAST_RESERVED])
+        """Return the responses for changes, and mark those that an atomic batch continues."""
+        found = self._select_entries(entries)
         for entry, following in zip_longest(found, found[1:]):
             is_open = following is not None and continues_batch(entry.item, following.item)
             build = self._build_open_response if is_open else self._build_response
@@ -378,6 +376,10 @@ class TopicFilter:
         self._exact = frozenset(pattern for pattern in self.patterns if not pattern.endswith("*"))
         self._prefixes = tuple(pattern[:-1] for pattern in self.patterns if pattern.endswith("*"))
 
+    @property
+    def interest(self) -> Interest:
+        return Interest(EventUpdate, self._prefixes, tuple(sorted(self._exact)))
+
     def __contains__(self, topic: str) -> bool:
         return topic in self._exact or topic.startswith(self._prefixes)
 
@@ -402,7 +404,6 @@ class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
         report_position: whether to send position updates.
     """
 
-    kind = EventUpdate
     response = event_pb2.EventServiceSubscribeResponse
     markers = (
         event_pb2.SUBSCRIPTION_EVENT_KIND_RESET,
@@ -432,7 +433,7 @@ class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
         self._is_continuing = bool(before)  # if so, a loss after its position must be reported
         self._reported_gaps = store.events.gaps.count
         self._reported_loss = False
-        self.prefix = find_common_prefix([pattern.removesuffix("*") for pattern in patterns])
+        self.interest = self._topics.interest
         self.scope = _format_event_scope(patterns)
         if requested and set(requested) != set(patterns):
             self.narrowing = scope_checksum(_format_event_scope(requested))
@@ -585,6 +586,7 @@ class MemberEvents:
 
     def __init__(self, engine: Engine, watchers: Watchers) -> None:
         self.log: WatchLog[LoggedChange] = WatchLog(MAX_MEMBER_LOG_ENTRIES, MAX_MEMBER_LOG_BYTES)
+        self.feed = self.log.feeds.acquire(_MemberView.interest, 0)
         self.node_id = engine.store.origin.node_id
         self.run_id = watchers.run_id
         self.engine = engine
@@ -595,7 +597,7 @@ class MemberEvents:
     def add(self, change: MemberChange, now: float) -> None:
         record = self.engine.store.members().get(change.node_id) if change.after is not None else None
         size = 2 * ENTRY_OVERHEAD_BYTES + (0 if record is None else _count_tag_bytes(record))
-        self.log.add([(LoggedChange(change, record), size)], now)
+        self.log.add(LoggedChange(change, record), size, now, (self.feed,))
         self.log.trim(now, RETAINED_MEMBER_LOG_BYTES)
         self._report_event_gaps(change, record, now)
 
@@ -614,9 +616,10 @@ class MemberEvents:
     def refresh(self, *, if_store_changed: bool = False) -> None:
         """Does nothing, since changes are logged when they happen."""
 
-    def resume_after(self, view: WatchView[LoggedChange, Any], number: int) -> int | None:  # noqa: ARG002  all are alike
-        """Return the entry after which a watcher at `number` continues, or None if it would miss a change."""
-        return number if self.log.has_entries_after(number) else None
+    @contextmanager
+    def _admit(self, client: str) -> Iterator[Feed]:
+        with self._watchers.admit(client):
+            yield self.feed
 
     def watch(
         self, token: str, client: str = "", *, report_sync: bool = False
@@ -628,7 +631,7 @@ class MemberEvents:
             LimitError: there are too many watchers, or this one is too slow.
             NotReadyError: the node is stopping.
         """
-        return follow_log(self, _MemberView(self.engine), token, self._watchers.admit(client), report_sync=report_sync)
+        return follow_log(self, _MemberView(self.engine), token, self._admit(client), report_sync=report_sync)
 
 
 class _MemberView(_Markers[cluster_pb2.ClusterServiceWatchMembersResponse]):
@@ -642,8 +645,7 @@ class _MemberView(_Markers[cluster_pb2.ClusterServiceWatchMembersResponse]):
         cluster_pb2.MEMBER_EVENT_KIND_CURRENT,
         cluster_pb2.MEMBER_EVENT_KIND_SYNC,
     )
-    kind = LoggedChange
-    prefix = ""
+    interest = Interest(LoggedChange, ("",))
 
     def __init__(self, engine: Engine) -> None:
         self._engine = engine

@@ -54,6 +54,7 @@ from gossip_grpc.node.watch import key_log
 from gossip_grpc.node.watch import log as watching
 from gossip_grpc.node.watch import views as key_views
 from gossip_grpc.node.watch.cursor import MAX_WATCHER_LAG
+from gossip_grpc.node.watch.feeds import Interest
 from gossip_grpc.node.watch.key_log import KeyLog
 from gossip_grpc.node.watch.log import WatchLog
 from gossip_grpc.node.watch.quota import Watchers
@@ -63,6 +64,7 @@ from tests.support.nodes import agree, config, read_into, take, until
 from tests.support.processes import DEADLINE
 from tests.support.samples import B, new_engine, register
 from tests.support.timing import shorten
+from tests.support.work import count_work
 
 T = TypeVar("T")
 Response = (
@@ -89,6 +91,11 @@ class Watched:
 
     def merge(self, *records: Record) -> None:
         self.store.merge(records, 1.0)
+
+    def log_long_ago(self) -> None:
+        log = self.changes.log
+        for update in self.store.changes.take_updates():
+            log.add(update, 0, float("-inf"), log.feeds.matching(type(update), update.key))
 
     def kv(self, prefix: str = "", token: str = "") -> AsyncGenerator[kv_pb2.KeyValueServiceWatchResponse, None]:
         return self.changes.watch(KeyValueView(self.store, prefix), token)
@@ -564,7 +571,7 @@ async def test_only_watched_prefixes_are_logged() -> None:
         watched.put(key)
     watched.engine.writes.add("a/counter", 1, 1.0)
     watched.changes.refresh()
-    assert [entry.item.key for entry in watched.changes.log.read_after(0)] == ["a/1"]
+    assert len(watched.changes.log) == 1
 
 
 async def test_old_changes_are_dropped_and_a_quiet_prefix_still_resumes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -586,12 +593,12 @@ async def test_old_changes_are_dropped_and_a_quiet_prefix_still_resumes(monkeypa
 
 
 async def test_old_changes_stay_until_a_reading_watcher_has_them() -> None:
-    log = WatchLog[Named](most=10)
-    log.add([(Named(letter), 1) for letter in "abc"], 0.0)
+    log, feed, add = new_log(most=10)
+    add("abc", 1)
     reader = log.register_reader()
     reader.last = 1
     log.trim(watching.LOG_RETENTION + 1, 0)
-    assert (len(log), log.has_entries_after(1)) == (2, True)
+    assert (len(log), log.can_resume(feed, 1)) == (2, True)
 
 
 @pytest.mark.parametrize("cause", ["age", "count"])
@@ -601,7 +608,7 @@ async def test_the_token_of_a_prefix_that_is_no_longer_logged_causes_a_reset(
     watched = Watched()
     token = await token_of(watched, "a")
     if cause == "count":
-        monkeypatch.setattr("gossip_grpc.node.watch.prefixes.MAX_IDLE_PREFIXES", 0)
+        monkeypatch.setattr("gossip_grpc.node.watch.feeds.MAX_IDLE_FEEDS", 0)
     async with aclosing(watched.kv("other")) as other:
         await take(other, 1)
         if cause == "age":
@@ -616,17 +623,24 @@ class Named(NamedTuple):
     key: str
 
 
+def new_log(**limits):
+    """Return a log, a feed of all its entries, and a function that adds an entry of some size for each letter."""
+    log = WatchLog[Named](**limits)
+    feed = log.feeds.acquire(Interest(Named, ("",)), 0)
+    return log, feed, lambda letters, size: [log.add(Named(letter), size, 0.0, (feed,)) for letter in letters]
+
+
 async def test_the_log_is_bounded_in_entries_and_bytes() -> None:
-    log = WatchLog[Named](most=3, most_bytes=100)
-    log.add([(Named("a"), 40), (Named("b"), 40)], 0.0)
-    assert (len(log), log.size, log.has_entries_after(0)) == (2, 80, True)
-    log.add([(Named("c"), 40)], 0.0)
-    assert (len(log), log.size, log.has_entries_after(0), log.has_entries_after(1)) == (2, 80, False, True)
-    log.add([(Named("d"), 500)], 0.0)
-    assert (len(log), log.size) == (1, 500)
-    log.add([(Named(letter), 1) for letter in "efghi"], 0.0)
-    assert [entry.item.key for entry in log.read_after(6)] == ["g", "h", "i"]
-    assert (len(log), log.size) == (3, 3)
+    log, feed, add = new_log(most=3, most_bytes=1_000)
+    add("ab", 400)
+    assert (len(log), log.can_resume(feed, 0)) == (2, True)
+    add("c", 400)
+    assert (len(log), log.can_resume(feed, 0), log.can_resume(feed, 1)) == (2, False, True)
+    add("d", 5_000)
+    assert (len(log), log.size // 1_000) == (1, 5)
+    add("efghi", 1)
+    assert [entry.item.key for entry in log.read_after(feed, 0)] == ["g", "h", "i"]
+    assert len(log) == 3 < log.size < 100
 
 
 async def test_large_values_do_not_make_the_log_grow_beyond_its_bytes(monkeypatch: pytest.MonkeyPatch) -> None:
@@ -647,10 +661,11 @@ async def test_large_values_do_not_make_the_log_grow_beyond_its_bytes(monkeypatc
 
 
 async def test_a_watcher_reads_the_log_in_small_batches() -> None:
-    log = WatchLog[Named](most=1_000)
-    log.add([(Named("x"), 10)] * 500 + [(Named("y"), 40_000)] * 10, 0.0)
-    assert len(log.read_after(0)) == 100
-    assert len(log.read_after(500)) == 1
+    log, feed, add = new_log(most=1_000)
+    add("x" * 500, 10)
+    add("y" * 10, 40_000)
+    assert len(log.read_after(feed, 0)) == 100
+    assert len(log.read_after(feed, 500)) == 1
 
 
 async def test_a_snapshot_chunk_is_bounded_in_entries_and_bytes() -> None:
@@ -694,6 +709,46 @@ async def test_changes_outside_its_prefix_do_not_make_a_watcher_lag(
             assert told([await waiting]) == ["put a >v"]
 
 
+@pytest.mark.parametrize("others", [MAX_WATCHER_LAG + 1, 3_000], ids=["pending for long", "dropped from the log"])
+@pytest.mark.parametrize(("prefix", "parts"), [("a", ()), ("", ("a", "c"))], ids=["prefix", "permitted prefixes"])
+async def test_a_busy_watcher_is_not_disconnected_for_the_changes_of_others(monkeypatch, others, prefix, parts):
+    monkeypatch.setattr(key_log, "MAX_LOG_ENTRIES", 2_000)
+    watched = Watched()
+    await token_of(watched, "b")
+    async with aclosing(watched.changes.watch(KeyValueView(watched.store, prefix, parts=parts), "")) as stream:
+        await take(stream, 1)
+        for key in ["b"] * others + ["a"]:
+            watched.put(key)
+        watched.log_long_ago()
+        assert told(await take(stream, 1)) == ["put a >v"]
+
+
+async def test_the_work_of_a_watcher_does_not_grow_with_the_changes_of_others():
+    async def count(others):
+        watched = Watched()
+        await token_of(watched, "b")
+        async with aclosing(watched.kv("a")) as stream:
+            await take(stream, 1)
+            for key in ["a", *["b"] * others, "a"]:
+                watched.put(key)
+            watched.changes.refresh()
+            with count_work() as work:
+                await take(stream, 2)
+        return work.lines
+
+    assert await count(2_000) < 1.2 * await count(20)
+
+
+async def test_a_feed_has_exactly_the_keys_of_its_interest():
+    feeds = WatchLog[Named](most=1).feeds
+    topics = feeds.acquire(Interest(Named, ("news/", "news/a"), ("job/1", "news/a")), 0)
+    assert feeds.matching(Named, "news/a") == feeds.matching(Named, "job/1") == (topics,)
+    assert feeds.matching(Named, "job/10") == feeds.matching(Named, "new") == ()
+    feeds.release(topics, 0.0)
+    assert feeds.expire_idle(1.0)
+    assert feeds.matching(Named, "news/a") == ()
+
+
 # Slow watchers and the watcher limit
 
 
@@ -705,7 +760,7 @@ async def test_a_slow_watcher_is_disconnected_and_can_resume_with_its_token() ->
         last = (await take(stream, 1))[-1].resume_token
         for number in range(MAX_WATCHER_LAG + 1):
             watched.put("k", str(number))
-        watched.changes.log.add([(update, 0) for update in watched.store.changes.take_updates()], float("-inf"))
+        watched.log_long_ago()
         with pytest.raises(LimitError, match="1001 events behind; resume with its token") as caught:
             await anext(stream)
     assert caught.value.reason is Reason.SLOW_WATCHER
@@ -743,7 +798,7 @@ async def test_a_long_snapshot_does_not_count_as_lag(monkeypatch: pytest.MonkeyP
         await take(stream, 1)
         for number in range(MAX_WATCHER_LAG + 1):
             watched.put("a", str(number))
-        watched.changes.log.add([(update, 0) for update in watched.store.changes.take_updates()], float("-inf"))
+        watched.log_long_ago()
         rest = await take(stream, MAX_WATCHER_LAG + 3)
     assert told(rest)[-2:] == ["snapshot b >v", "current"]
 

@@ -27,7 +27,7 @@ from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.watch.cursor import MAX_WATCHER_LAG
 from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.watch.views import MAX_MEMBER_LOG_ENTRIES, MemberEvents
-from gossip_grpc.node.watch.wakeups import MAX_WAKEUPS_PER_STEP, PrefixWaits
+from gossip_grpc.node.watch.wakeups import MAX_WAKEUPS_PER_STEP, Waits
 from tests.support.nodes import config, take
 from tests.support.processes import NodeProcess
 from tests.support.samples import B, C, member, new_engine
@@ -180,7 +180,7 @@ async def test_a_watcher_is_disconnected_once_its_unread_events_are_evicted() ->
     async with aclosing(watched.events.watch("")) as stream:
         await take(stream, 2)
         watched.happen(MAX_MEMBER_LOG_ENTRIES + 1, at=float("inf"))
-        with pytest.raises(LimitError, match="10001 events behind"):
+        with pytest.raises(LimitError, match="more than 10000 events behind"):
             await anext(stream)
 
 
@@ -257,63 +257,58 @@ async def test_a_watcher_detects_an_unresponsive_node(monkeypatch: pytest.Monkey
         await stopped.close()
 
 
-# Waking watchers by prefix
+# Waking watchers
 
 
-async def wait(waits: PrefixWaits, *prefixes: str) -> dict[str, asyncio.Task[int]]:
-    tasks = {prefix: asyncio.create_task(waits.wait("kv", prefix)) for prefix in prefixes}
+async def wait(waits, *subjects):
+    tasks = {subject: asyncio.create_task(waits.wait(subject)) for subject in subjects}
     await asyncio.sleep(0)
     return tasks
 
 
-async def woken(tasks: dict[str, asyncio.Task[int]]) -> dict[str, int]:
+async def woken(tasks):
     await asyncio.sleep(0)
     await asyncio.sleep(0)
-    return {prefix: task.result() for prefix, task in tasks.items() if task.done()}
+    return {subject for subject, task in tasks.items() if task.done()}
 
 
-async def test_a_change_wakes_the_waiters_with_a_matching_prefix_and_passes_its_number() -> None:
-    waits = PrefixWaits()
-    tasks = await wait(waits, "", "a", "ab", "abc", "b")
-    waits.wake("counter", "ab", 6)
-    assert await woken(tasks) == {}
-    waits.wake("kv", "ab", 7)
-    assert await woken(tasks) == {"": 7, "a": 7, "ab": 7}
-    waits.wake("kv", "b", 8)
-    assert await woken(tasks) == {"": 7, "a": 7, "ab": 7, "b": 8}
+async def test_a_change_wakes_only_the_waiters_of_its_subject() -> None:
+    waits = Waits()
+    tasks = await wait(waits, "a", "b")
+    waits.wake("a")
+    assert await woken(tasks) == {"a"}
     waits.wake_all()
-    assert await woken(tasks) == {"": 7, "a": 7, "ab": 7, "b": 8, "abc": 0}
+    assert await woken(tasks) == {"a", "b"}
     assert len(waits) == 0
 
 
 async def test_other_tasks_run_while_a_thousand_watchers_are_woken() -> None:
-    waits = PrefixWaits()
-    tasks = [asyncio.create_task(waits.wait("kv", "a"[: number % 2])) for number in range(1_000)]
+    waits = Waits()
+    tasks = [asyncio.create_task(waits.wait("a")) for _ in range(1_000)]
     await asyncio.sleep(0)
-    waits.wake("kv", "a", 1)
+    waits.wake("a")
     tasks.pop().cancel()
     done = 0
     while done < len(tasks):
         await asyncio.sleep(0)
         before, done = done, sum(task.done() for task in tasks)
         assert 0 < done - before <= MAX_WAKEUPS_PER_STEP
-    assert {task.result() for task in tasks} == {1}
 
 
 async def test_a_waiter_that_comes_after_a_change_waits_for_the_next() -> None:
-    waits = PrefixWaits()
+    waits = Waits()
     first = await wait(waits, "a")
-    waits.wake("kv", "a", 1)
-    waits.wake("kv", "a", 2)
+    waits.wake("a")
+    waits.wake("a")
     second = await wait(waits, "a")
-    assert await woken(first) == {"a": 1}
-    assert await woken(second) == {}
-    waits.wake("kv", "a", 3)
-    assert await woken(second) == {"a": 3}
+    assert await woken(first) == {"a"}
+    assert await woken(second) == set()
+    waits.wake("a")
+    assert await woken(second) == {"a"}
 
 
 async def test_a_waiter_that_leaves_does_not_wake_the_others() -> None:
-    waits = PrefixWaits()
+    waits = Waits()
     first, second = await wait(waits, "a"), await wait(waits, "a")
     first["a"].cancel()
     await woken({})

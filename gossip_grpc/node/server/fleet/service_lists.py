@@ -29,6 +29,7 @@ from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.zone_distances import ZoneDistances
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
 from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.watch.feeds import Feed, Interest
 from gossip_grpc.node.watch.wakeups import Wakeups, fan_out_pause
 from gossip_grpc.process.security.access import matches_service
 
@@ -88,12 +89,12 @@ class _ListVersion:
 class _SharedList:
     """Keeps the instances of one selection current, and wakes its watchers."""
 
-    def __init__(self, node: RunningNode, selection: _Selection) -> None:
+    def __init__(self, node: RunningNode, selection: _Selection, feed: Feed) -> None:
         self.watchers = 0
         self.wakeups = Wakeups()
         self._node = node
         self._selection = selection
-        self._prefix = instances.prefix_of(selection.service)
+        self._feed = feed
         self._key_position, self._member_position = node.keys.log.number, node.members.log.number
         self._version = self._announced = _ListVersion(0, 0, self._load_instances(), node.sync_state.status)
         self.is_closed = False
@@ -126,13 +127,13 @@ class _SharedList:
         log, member_log = self._node.keys.log, self._node.members.log
         if (
             member_log.number != self._member_position  # a member's zone may have changed
-            or not log.has_entries_after(self._key_position)
-            or log.number - self._key_position > LOG_ENTRIES_PER_INSTANCE * len(old)
+            or not log.can_resume(self._feed, self._key_position)
+            or self._feed.count_after(self._key_position) > LOG_ENTRIES_PER_INSTANCE * len(old)
         ):
             current = self._load_instances()
             names = old.keys() | current.keys()
         else:
-            names = {instances.name_of(key) for key in log.keys_after(self._key_position, self._prefix)}
+            names = {instances.name_of(key) for key in log.keys_after(self._feed, self._key_position)}
             current = old.copy() if names else old
             for name in names:
                 instance = instances.find_by_name(self._node.engine.store, name)
@@ -157,12 +158,12 @@ class _SharedList:
         log = self._node.keys.log
         while not log.closed:
             if self.read_version() is self._announced:
-                await log.waits.wait(RegisterUpdate, self._prefix)
+                await log.waits.wait(self._feed)
                 continue
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(self._node.watchers.count * MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY)):
                     while self.read_version().urgent_number == self._announced.urgent_number:
-                        await log.waits.wait(RegisterUpdate, self._prefix)
+                        await log.waits.wait(self._feed)
             self._announced = self._version
             self.wakeups.wake_all()
             # All watchers of the node count, because many lists may change at once. An instance costs half as much.
@@ -213,10 +214,11 @@ class ServiceWatches:
         selection = _Selection(
             request.service, frozenset(request.tags), request.include_unhealthy, request.zone, readable
         )
-        with self._node.keys.track_watcher(client, RegisterUpdate, instances.prefix_of(request.service)):
+        interest = Interest(RegisterUpdate, (instances.prefix_of(request.service),))
+        with self._node.keys.track_watcher(client, interest) as feed:
             self._node.keys.refresh(if_store_changed=True)
             if (shared := self._lists.get(selection)) is None:
-                shared = self._lists[selection] = _SharedList(self._node, selection)
+                shared = self._lists[selection] = _SharedList(self._node, selection, feed)
             shared.watchers += 1
             try:
                 yield shared
