@@ -7,22 +7,25 @@ import logging
 import sys
 import time
 
-from gossip_grpc import Client, GossipError
+from gossip_grpc import Client, GossipError, LockHeldError
 
 log = logging.getLogger(__name__)
 
 
 def main(interval: float) -> None:
-    # The port only identifies the candidate. Nothing listens on it.
-    with Client.from_env() as client, client.register("cleanup-workers", 9000, wait=2) as me:
+    with Client.from_env() as client:
         while True:
             try:
-                is_my_turn = client.has_turn("cleanup", among=me, majority=True)
+                with client.lock("cleanup", ttl=5, wait=interval) as hold:
+                    while not hold.wait_lost(interval):
+                        print("running the cleanup", flush=True)
+                        client.kv.apply(hold=hold, put={"cleanup/last-run": time.ctime()})
+            except LockHeldError:
+                print("standing by", flush=True)
             except GossipError as error:
-                log.warning("skipping this run: %s", error)
-                is_my_turn = False
-            print("running the cleanup" if is_my_turn else "standing by", flush=True)
-            time.sleep(interval)
+                log.warning("standing by: %s", error)
+                print("standing by", flush=True)
+                time.sleep(interval)
 
 
 if __name__ == "__main__":

@@ -38,7 +38,7 @@ class Directory:
     def edit_field(self, user_id: str, field: str, text: str) -> dict[str, Dot]:
         """A plain put. Of two concurrent edits, the history keeps the one that loses."""
         key = f"users/{user_id}/{field}"
-        return {key: self.kv.put(key, text).dot}
+        return {key: self.kv.put(key, text).dots[-1]}
 
     def rename_user(self, user_id: str, user: User, login: str) -> Mapping[str, Dot]:
         old = user["login"]

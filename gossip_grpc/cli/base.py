@@ -32,6 +32,8 @@ from gossip_grpc.errors import (
     GossipError,
     InvalidArgumentError,
     KeyNotFoundError,
+    LockHeldError,
+    LockLostError,
     MemberNotFoundError,
     SessionLostError,
     UnavailableError,
@@ -46,7 +48,7 @@ if TYPE_CHECKING:
 PROGRAM = "gossip-grpc"
 
 EXIT_NOT_FOUND, EXIT_USAGE, EXIT_UNAVAILABLE, EXIT_FAILURE, EXIT_RATE_LIMITED = 1, 2, 3, 4, 5
-EXIT_INCOMPLETE, EXIT_CONDITION_FAILED = 6, 7
+EXIT_INCOMPLETE, EXIT_CONDITION_FAILED, EXIT_LOCK_LOST = 6, 7, 8
 INTERRUPTED, _EXIT_BROKEN_PIPE = 128 + 2, 128 + 13
 """The exit codes that shells report for a process killed by SIGINT and by SIGPIPE."""
 
@@ -57,6 +59,8 @@ _EXIT_CODES: dict[type[GossipError], int] = {
     UnavailableError: EXIT_UNAVAILABLE,
     DeadlineError: EXIT_UNAVAILABLE,
     ConditionFailedError: EXIT_CONDITION_FAILED,
+    LockHeldError: EXIT_CONDITION_FAILED,
+    LockLostError: EXIT_LOCK_LOST,
 }
 _ADVICE: dict[type[GossipError], str] = {
     UnavailableError: " start one with `gossip-grpc node`, or pass another --address",

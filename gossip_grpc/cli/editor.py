@@ -35,6 +35,7 @@ def edit_value(key: str, before: str | bytes, *, is_exact: bool) -> Iterator[str
                 return
         shutil.rmtree(folder, ignore_errors=True)
 
+    edited = original
     with on_termination(abandon):
         try:
             path.write_bytes(original)

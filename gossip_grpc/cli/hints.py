@@ -38,7 +38,7 @@ COMMANDS: Mapping[str, Mapping[str, tuple[str, ...]]] = {
         "del rm unlink": ("kv delete",),
         "expire lease setex": ("kv put --ttl",),
         "setnx": ("kv create",),
-        "lock elect": ("kv create --ttl",),
+        "elect": ("lock",),
         "txn multi": ("kv apply",),
         "incr incrby decr decrby": ("counter add",),
         "sadd": ("set add",),

@@ -25,6 +25,7 @@ if TYPE_CHECKING:
     from gossip_grpc.client.asynchronous import AsyncClient
     from gossip_grpc.client.blocking import Client
     from gossip_grpc.client.limiter.limiter import Limiter
+    from gossip_grpc.client.locks import AsyncHold, Hold
     from gossip_grpc.client.results import (
         Answer,
         AnswerStatus,
@@ -58,6 +59,7 @@ if TYPE_CHECKING:
         LimitResult,
         LimitUse,
         ListedKey,
+        LockInfo,
         Member,
         MemberAccusation,
         MemberEvent,
@@ -102,6 +104,8 @@ if TYPE_CHECKING:
         GossipError,
         InvalidArgumentError,
         KeyNotFoundError,
+        LockHeldError,
+        LockLostError,
         MemberNotFoundError,
         PermissionDeniedError,
         ResourceExhaustedError,
@@ -116,6 +120,7 @@ else:
             ".asynchronous",
             "gossip_grpc.errors",
             ".results",
+            ".locks",
             ".streaming.mirrors",
             ".streaming.readers",
             ".streaming.registrations",
@@ -132,6 +137,7 @@ __all__ = [
     "AnswerStatus",
     "Applied",
     "AsyncClient",
+    "AsyncHold",
     "AsyncMirror",
     "AsyncRegistration",
     "AsyncResponder",
@@ -161,6 +167,7 @@ __all__ = [
     "History",
     "HistoryGap",
     "HistorySource",
+    "Hold",
     "Instance",
     "InstanceHealth",
     "InstanceList",
@@ -173,6 +180,9 @@ __all__ = [
     "LimitUse",
     "Limiter",
     "ListedKey",
+    "LockHeldError",
+    "LockInfo",
+    "LockLostError",
     "Member",
     "MemberAccusation",
     "MemberEvent",

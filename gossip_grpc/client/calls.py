@@ -27,6 +27,7 @@ from gossip_grpc.gen.gossip.v1 import (
     history_pb2_grpc,
     kv_pb2,
     kv_pb2_grpc,
+    lock_pb2_grpc,
     query_pb2_grpc,
     set_pb2_grpc,
 )
@@ -51,6 +52,7 @@ class Stubs:
     def __init__(self, channel: grpc.Channel | grpc.aio.Channel, bare: grpc.Channel | grpc.aio.Channel) -> None:
         self.kv = kv_pb2_grpc.KeyValueServiceStub(channel)
         self.history = history_pb2_grpc.HistoryServiceStub(channel)
+        self.lock = lock_pb2_grpc.LockServiceStub(channel)
         self.counter = counter_pb2_grpc.CounterServiceStub(channel)
         self.set = set_pb2_grpc.SetServiceStub(channel)
         self.event = event_pb2_grpc.EventServiceStub(channel)

@@ -31,7 +31,8 @@ async def test_the_last_voter_writes_again_once_the_stopped_ones_are_forgotten(a
         await last.kv.create("k", "v")
 
 
-async def test_absent_succeeds_after_a_voter_was_forgotten_by_name(tmp_path):
+async def test_absent_succeeds_after_a_voter_was_forgotten_by_name(tmp_path, monkeypatch):
+    monkeypatch.setattr("gossip_grpc.core.conditions.lost_voters.MAX_LOCK_TTL", 0)
     settings, nodes = {"initial_voters": ("n0", "n1", "n2")}, []
     async with AsyncExitStack() as stack:
         for name in "n0", "n1", "n2":

@@ -26,6 +26,7 @@ from gossip_grpc.gen.gossip.v1 import (
     event_pb2,
     history_pb2,
     kv_pb2,
+    lock_pb2,
     query_pb2,
     set_pb2,
 )
@@ -39,6 +40,7 @@ SERVICES = [
     *query_pb2.DESCRIPTOR.services_by_name.values(),
     *discovery_pb2.DESCRIPTOR.services_by_name.values(),
     *history_pb2.DESCRIPTOR.services_by_name.values(),
+    *lock_pb2.DESCRIPTOR.services_by_name.values(),
 ]
 
 

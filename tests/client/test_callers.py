@@ -287,12 +287,6 @@ async def test_a_closed_mirror_reports_a_problem(caller: Running) -> None:
 # Registrations and channels
 
 
-async def test_has_turn_is_true_for_the_only_registered_instance(api: Any) -> None:
-    async with await api.register("reports", 80) as me:
-        assert await api.has_turn("nightly", among=me.raw)
-        assert await api.has_turn("nightly", among=me.raw, majority=True)
-
-
 async def test_draining_a_closed_registration_does_not_register_it_again(api: Any) -> None:
     async with await api.register("web", 80) as registration:
         pass
@@ -373,11 +367,9 @@ async def test_a_ttl_of_zero_is_rejected(api: Any) -> None:
 
 
 async def test_arguments_that_cannot_work_are_rejected_at_once(api: Any) -> None:
-    async with await api.kv.mirror() as flags, await api.register("web", 80) as me, await api.watch() as events:
+    async with await api.register("web", 80) as me, await api.watch() as events:
         for field, call in {
             "topics": api.event.subscribe(),
-            "among": api.has_turn("job", among=flags.raw),
-            "majority": api.has_turn("job", among=me.raw, majority="yes"),
             "idempotent": api.kv.put("k", "v", idempotent="yes"),
             "seconds": me.drain(-1),
             "timeout": events.read("1s"),

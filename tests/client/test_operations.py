@@ -23,9 +23,7 @@ from gossip_grpc import (
 from gossip_grpc.client import MemberEvent, MemberEventKind, MemberStatus
 from gossip_grpc.client.membership import DepartureTracker
 from gossip_grpc.client.streaming.mirrors import Mirror
-from gossip_grpc.ring import Ring
-from tests.support.nodes import agree, allow_connections, cluster, config, until
-from tests.support.ports import closed_port
+from tests.support.nodes import allow_connections, config, until
 from tests.support.processes import DEADLINE
 
 Asked = Callable[[Callable[[Any], Any]], Any]
@@ -119,63 +117,6 @@ async def mirrored(ask: Asked, *args: Any) -> AsyncIterator[Any]:
             yield mirror
 
 
-JOBS = [f"job {number}" for number in range(20)]
-
-
-async def test_each_job_is_assigned_to_its_first_owner_among_the_live_members() -> None:
-    async with cluster(3) as nodes:
-        while nodes:
-            await agree(*nodes)
-            ring = Ring(await nodes[0].members(), grace=0)
-            for job in JOBS:
-                assert [one.config.node_id for one in nodes if await one.has_turn(job)] == [ring.owners(job)[0].node_id]
-            await nodes.pop().stop()
-            await until(
-                lambda: all(len(one.engine.membership.directory.reachable_peers()) == len(nodes) - 1 for one in nodes)
-            )
-
-
-async def test_has_turn_considers_only_members_with_the_tags(ask: Asked) -> None:
-    assert not await ask(lambda one: one.has_turn("report", among={"role": "worker"}))
-    await ask(lambda one: one.set_tags({"role": "worker"}))
-    assert await ask(lambda one: one.has_turn("report", among={"role": "worker"}))
-
-
-async def test_has_turn_distributes_jobs_among_the_registrations_at_one_node(node: Node) -> None:
-    async with AsyncClient(node.client_address) as client, client.register("w", 1) as a, client.register("w", 2) as b:
-        turns = {(await client.has_turn(job, among=a), await client.has_turn(job, among=b)) for job in JOBS}
-        assert turns == {(True, False), (False, True)}
-        await a.drain(0)
-        assert all([await client.has_turn(job, among=b) for job in JOBS])
-        with pytest.raises(InvalidArgumentError, match="among must name the candidates"):
-            await client.has_turn("report")
-
-
-async def test_has_turn_picks_one_of_the_workers_that_share_a_port_and_fails_over(node: Node) -> None:
-    async with AsyncClient(node.client_address) as client, AsyncExitStack() as stack:
-        a, b, c = [await stack.enter_async_context(client.register("w", 1)) for _ in range(3)]
-        assert [await client.has_turn("report", among=one) for one in (a, b, c)] == [True, False, False]
-        await a.drain(0)
-        await until(lambda: not b.standby)
-        assert [await client.has_turn("report", among=one) for one in (a, b, c)] == [False, True, False]
-        await b.close()
-        await until(lambda: not c.standby)
-        assert await client.has_turn("report", among=c)
-
-
-async def test_has_turn_picks_one_of_the_workers_that_share_a_port_across_nodes() -> None:
-    async with cluster(2) as nodes, nodes[0].register("w", 1) as a, nodes[1].register("w", 1) as b:
-        await agree(*nodes)
-        turns = [await node.has_turn("report", among=me) for node, me in zip(nodes, (a, b), strict=True)]
-        assert sorted(turns) == [False, True]
-
-
-async def test_has_turn_fails_while_the_node_is_joining() -> None:
-    async with Node(config(join=(closed_port(),), bootstrap_window=3600)) as node:
-        with pytest.raises(UnavailableError, match="cannot assign turns"):
-            await node.has_turn("report")
-
-
 async def test_departures_omit_members_that_departed_earlier(ask: Asked) -> None:
     async def come_and_go(name: str) -> None:
         async with Node(config(name, join=((await ask(lambda one: one.status())).peer_address,))) as other:
@@ -217,11 +158,6 @@ async def test_a_client_reports_that_a_node_is_at_its_connection_limit(monkeypat
         async with AsyncClient(node.client_address, retries=False) as second:
             with pytest.raises(UnavailableError, match="like a node with 10,000 clients"):
                 await second.status()
-
-
-async def test_has_turn_rejects_a_string_as_candidates(ask: Asked) -> None:
-    with pytest.raises(InvalidArgumentError, match="among must name the candidates"):
-        await ask(lambda one: one.has_turn("report", among="reports"))
 
 
 async def test_departures_end_when_the_client_is_closed(node: Node) -> None:

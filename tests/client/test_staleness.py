@@ -1,4 +1,4 @@
-"""Mirrors, `has_turn`, departures and subscriptions never present unknown or stale data as current."""
+"""Mirrors, departures and subscriptions never present unknown or stale data as current."""
 
 from __future__ import annotations
 
@@ -28,22 +28,20 @@ def client_of(kind: type, *addresses: str) -> Any:
 
 @pytest.mark.real
 @pytest.mark.parametrize("kind", CALLERS)
-async def test_on_an_isolated_node_mirrors_report_staleness_and_has_turn_finds_no_majority(kind: type) -> None:
+async def test_on_an_isolated_node_mirrors_report_staleness(kind: type) -> None:
     async with (
         processes.cluster(1, "--profile", "local") as [peer],
         running(kind, config(join=(peer.peer_address,), profile="local", tags={"role": "worker"})) as caller,
         await caller.api.kv.mirror() as mirror,
     ):
-        api, flags, workers = caller.api, mirror.raw, {"role": "worker"}
+        api, flags = caller.api, mirror.raw
         await api.kv.put("flag", "on")
         await until(lambda: flags.problem is None)
-        assert await api.has_turn("report", among=workers, majority=True)
         peer.kill()
         await until(lambda: flags.problem)
         assert flags.problem.startswith("the node ")
         age = flags.age
-        assert await api.has_turn("report", among=workers)
-        assert not await api.has_turn("report", among=workers, majority=True)
+        assert not (await api.status()).sync.has_majority
         assert (flags.age > age > 0, dict(flags)) == (True, {"flag": "on"})
         async with await api.kv.mirror() as opened_meanwhile:
             assert (opened_meanwhile.raw.age > age, opened_meanwhile.contents()) == (True, {"flag": "on"})

@@ -53,7 +53,7 @@ Start = Callable[..., Awaitable[RecipeProcess]]
 
 @pytest.fixture
 async def nodes() -> AsyncIterator[list[Node]]:
-    async with cluster(2) as running:
+    async with cluster(2, has_voters=True) as running:
         yield running
 
 

@@ -119,20 +119,19 @@ import os
 from gossip_grpc import Client, InvalidArgumentError
 
 with Client(os.environ["NODE"], timeout=600) as client, client.register("reports", 80) as me:
+    hold = client.lock("job")
     if not os.fork():
-        try:
-            client.has_turn("job", among=me)
-        except InvalidArgumentError as error:
-            print("the child:", me.problem in str(error), me.problem, flush=True)
+        hold.release()
+        print("the child:", hold.is_held, me.problem, flush=True)
         os._exit(0)
     os.wait()
-    print("the parent:", client.has_turn("job", among=me), me.problem)
+    print("the parent:", hold.is_held and client.get_lock("job").token == hold.token, me.problem)
 """
 
 
-async def test_a_registration_stays_with_the_parent_and_says_so_in_a_child(node: Node) -> None:
+async def test_a_registration_and_a_lock_stay_with_the_parent(node: Node) -> None:
     printed = await output(node, "-c", FORKED_REGISTRATION)
-    assert "the child: True this registration belongs to the parent process" in printed
+    assert "the child: False this registration belongs to the parent process" in printed
     assert "the parent: True None" in printed
 
 

@@ -28,7 +28,7 @@ from tests.support.networks import CLIENT_PORT, Cluster, Network
 
 LOGS = ROOT / "build" / "outages"
 FAULTS = ("down", "killed", "hung", "isolated", "full", "clock")
-LIMITS = {"GOSSIP_MAX_RECORDS": str(rows.MAX_RECORDS)}
+LIMITS = {"GOSSIP_INITIAL_VOTERS": "n0,n1,n2", "GOSSIP_MAX_RECORDS": str(rows.MAX_RECORDS)}
 OUTAGE_SECONDS = 8.0
 
 
@@ -105,7 +105,7 @@ async def run_fault(fault: str, only: list[str], group: int, groups: int) -> dic
         nodes = Cluster(network, [host.peer_address for host in hosts.values()])
         nodes.hosts |= hosts
         applications = {
-            **rows.create_recipes(Path(folder), isolated="n0" if fault == "isolated" else ""),
+            **rows.create_recipes(Path(folder)),
             **rows.create_sites(),
             **rows.create_limiters(Path(folder), nodes, network.add()),
             **rows.create_socketio_servers(),

@@ -51,8 +51,8 @@ async def wait_online(_: Application, witness: AsyncClient) -> None:
         await asyncio.sleep(0.1)
 
 
-async def wait_job(avoided: str, application: Application, witness: AsyncClient) -> None:
-    while not [one for one in await witness.resolve("cleanup-workers") if one.node_id != avoided]:
+async def wait_job(application: Application, witness: AsyncClient) -> None:
+    while not await witness.get_lock("cleanup"):
         await asyncio.sleep(0.1)
     with suppress(TimeoutError):  # skip the earlier output
         await asyncio.wait_for(application.output.read(1 << 20), 0.01)
@@ -83,7 +83,7 @@ def recipe(name: str, *arguments: str) -> list[str]:
     return [PYTHON, f"examples/recipes/{name}.py", *arguments]
 
 
-def create_recipes(folder: Path, isolated: str) -> dict[str, Application]:
+def create_recipes(folder: Path) -> dict[str, Application]:
     one, other = choose_port(), choose_port()
     uvicorn = [PYTHON, "-m", "uvicorn", "examples.recipes.fastapi_workers:app", "--no-access-log", "--port", other]
     limiter = recipe("rate_limiting", one, "1000000", str(DAY))
@@ -93,7 +93,7 @@ def create_recipes(folder: Path, isolated: str) -> dict[str, Application]:
         "rate limiting": Application(limiter, partial(wait_counted, "ip/", DAY), port=one),
         "presence": Application(recipe("presence", "ann", "3"), wait_online),
         "cache invalidation": Application(cache, partial(wait_published, "invalidate/files"), prompt="name text"),
-        "singleton job": Application(recipe("singleton_job", "0.2"), partial(wait_job, isolated)),
+        "singleton job": Application(recipe("singleton_job", "0.2"), wait_job),
         "FastAPI": Application(uvicorn, partial(wait_counted, "visits", None), port=other),
     }
 

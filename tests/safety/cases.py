@@ -33,12 +33,15 @@ SAMPLES = {
     "value": {"text": "new"},
     "window": f"{WINDOW_SECONDS}s",
     "ClusterServiceSetTagsRequest.tags": {"role": "new"},
+    "LockServiceLockRequest.holder": "holder",
+    "LockServiceLockRequest.value": "value",
+    "LockServiceUnlockRequest.token": 1,
     "Registration.port": 81,
     "SetServiceAddEphemeralRequest.ttl": "3600s",
 }
 """What a valid request needs besides its names: a value by the name of a field, or of a message and its field."""
 
-OPTIONS = {"durability": "DURABILITY_DISK", "request_id": "request", "ttl": "3600s"}
+OPTIONS = {"durability": "DURABILITY_DISK", "request_id": "request", "ttl": "60s"}
 """The fields that select another kind of write, as each Boolean field does."""
 
 LARGE, LARGE_FIELD = "large", b"\xfa\xff\x03\x80\x80\x05" + bytes(80 << 10)
@@ -91,6 +94,8 @@ class Case:
 
 
 def _has_names(field):
+    if field.full_name == "gossip.v1.KeyValueServiceGetManyRequest.keys":  # those of a report only continue its prefix
+        return True
     return field.name in NAME_FIELDS or (fields.has_own_fields(field) and any(map(_has_names, _list_parts(field))))
 
 

@@ -17,6 +17,7 @@ from tests.support.processes import DEADLINE
 DATA = {
     "KeyValueService": Data.KV,
     "HistoryService": Data.KV,
+    "LockService": Data.KV,
     "CounterService": Data.COUNTER,
     "SetService": Data.SET,
     "EventService": Data.EVENT,

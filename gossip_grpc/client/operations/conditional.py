@@ -5,7 +5,7 @@ from __future__ import annotations
 import re
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import TypeAlias
+from typing import Protocol, TypeAlias
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall, unary_call
@@ -20,9 +20,39 @@ Expected: TypeAlias = Entry | Dot | str | None
 _DOT = re.compile(r"([^/]+)/([0-9]{1,19}):([0-9]{1,19})", re.ASCII)
 
 
+class HeldLock(Protocol):
+    """A hold of a lock: a `Hold`, an `AsyncHold` or a `LockInfo`."""
+
+    @property
+    def name(self) -> str: ...  # noqa: D102
+
+    @property
+    def token(self) -> int: ...  # noqa: D102
+
+
+def get_entries(
+    keys: Iterable[str], *, linearizable: bool = False, timeout: float | None = None
+) -> ClientCall[dict[str, Entry | None]]:
+    """Read up to 100 keys at one instant. The result has None for a key without a value, and can be `conditions`.
+
+    With `linearizable`, the site's voters confirm that it reflects every acknowledged conditional write.
+    """
+    _check_collection("keys", keys, "a list of keys")
+    request = kv_pb2.KeyValueServiceGetManyRequest(
+        keys=[checked.check_text("keys", key) for key in keys],
+        linearizable=checked.check_flag("linearizable", linearizable),
+    )
+
+    def read(response: kv_pb2.KeyValueServiceGetManyResponse) -> dict[str, Entry | None]:
+        return dict.fromkeys(request.keys) | {entry.key: read_entry(entry) for entry in response.entries}
+
+    return unary_call(lambda stubs: stubs.kv.GetMany, request, read, read_session, timeout=timeout)
+
+
 def apply_changes(
     *,
     conditions: Mapping[str, Expected] | None = None,
+    hold: HeldLock | None = None,
     put: Mapping[str, Value | Json] | Iterable[tuple[str, Value | Json] | Item] = (),
     delete: Iterable[str] = (),
     keep_expiry: bool = False,
@@ -31,12 +61,11 @@ def apply_changes(
 ) -> ClientCall[Applied]:
     """Check conditions, and then write and delete up to 100 keys together (compare-and-set).
 
-    One deciding member checks the conditions of a whole site, so its conditional writers do not overwrite each other.
-    This is no lock: two calls can both succeed at different sites, during a partition, or when that member crashes, and
-    `put` ignores conditions. The later write then wins.
+    A majority of the site's voters confirms the outcome, so these calls are linearizable. `put` ignores conditions.
 
     Args:
         conditions: for each key, the entry that you have read, or its `dot`. None means that the key must be absent.
+        hold: a lock that must still be held, from `lock`.
         put: a mapping, or an iterable of `(key, value)` pairs or `Item`s. Several values may have 256 KiB in all.
         delete: the keys to delete.
         keep_expiry: whether a key that is written without a TTL keeps its expiry time. Otherwise it never expires.
@@ -45,6 +74,7 @@ def apply_changes(
 
     Raises:
         ConditionFailedError: a condition does not hold, and nothing was changed.
+        LockLostError: the hold has ended, and nothing was changed.
         GossipError: the call has failed. If `may_have_taken_effect` is set, retry only with the same conditions.
     """
     if not isinstance(conditions, Mapping | None):
@@ -57,6 +87,10 @@ def apply_changes(
         deletes=[checked.check_text("delete", key) for key in delete],
         durability=checked.encode_durability(durability),
     )
+    if hold is not None:
+        if not getattr(hold, "token", 0):
+            raise checked.invalid_argument("hold", f"must be a lock that has been acquired, not {hold!r:.60}")
+        request.conditions.add(key=hold.name, hold=hold.token)
     if checked.check_flag("keep_expiry", keep_expiry):
         for each in request.puts:
             each.keep_expiry = True
@@ -72,8 +106,6 @@ def create_entry(
     timeout: float | None = None,
 ) -> ClientCall[Applied]:
     """Write a key only if it has no value. The other arguments are those of `put`.
-
-    This is no lock: it has the limits of `apply`, so two sites can both create the key, and the later write wins.
 
     Raises:
         ConditionFailedError: the key has a value, which was not changed.

@@ -27,6 +27,8 @@ from gossip_grpc.errors import (
     GossipError,
     InvalidArgumentError,
     KeyNotFoundError,
+    LockHeldError,
+    LockLostError,
     MemberNotFoundError,
     PermissionDeniedError,
     Reason,
@@ -54,6 +56,11 @@ _ERRORS: dict[grpc.StatusCode, type[GossipError]] = {
     grpc.StatusCode.DATA_LOSS: SessionLostError,
     grpc.StatusCode.UNAUTHENTICATED: PermissionDeniedError,
     grpc.StatusCode.PERMISSION_DENIED: PermissionDeniedError,
+}
+_ABORTED: dict[str, type[GossipError]] = {
+    Reason.CONDITION_FAILED: ConditionFailedError,
+    Reason.LOCK_HELD: LockHeldError,
+    Reason.LOCK_LOST: LockLostError,
 }
 _NOT_FOUND: dict[str, type[GossipError]] = {
     Reason.KEY_NOT_FOUND: KeyNotFoundError,
@@ -211,8 +218,8 @@ def error_for(
     kind = _ERRORS.get(code, GossipError)
     if code is grpc.StatusCode.NOT_FOUND:
         kind = _NOT_FOUND.get(reason or "", GossipError)
-    elif reason == Reason.CONDITION_FAILED:
-        kind = ConditionFailedError
+    elif code is grpc.StatusCode.ABORTED:
+        kind = _ABORTED.get(reason or "", kind)
     return kind(message, reason=reason, fields=fields, metadata=metadata)
 
 

@@ -28,13 +28,24 @@ from gossip_grpc.gen.gossip.v1 import (
     event_pb2,
     history_pb2,
     kv_pb2,
+    lock_pb2,
     query_pb2,
     set_pb2,
 )
 
 RULES: dict[type[Message], int] = {
     GetMessageClass(method.input_type): method.GetOptions().Extensions[common_pb2.rule].retry
-    for schema in (cluster_pb2, counter_pb2, discovery_pb2, event_pb2, history_pb2, kv_pb2, query_pb2, set_pb2)
+    for schema in (
+        cluster_pb2,
+        counter_pb2,
+        discovery_pb2,
+        event_pb2,
+        history_pb2,
+        kv_pb2,
+        lock_pb2,
+        query_pb2,
+        set_pb2,
+    )
     for service in schema.DESCRIPTOR.services_by_name.values()
     for method in service.methods
 }

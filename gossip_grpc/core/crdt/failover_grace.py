@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from math import inf
 from typing import TypeGuard
 
-from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.limits import LOCK_PREFIX, RESERVED_PREFIX
 from gossip_grpc.core.model.records import Origin, Record
 
 FAILOVER_GRACE = 1.0
@@ -101,7 +101,7 @@ class FailoverGrace:
 
 def is_instance(slot: Hashable) -> TypeGuard[str]:
     """Whether a slot holds a service instance."""
-    return isinstance(slot, str) and slot.startswith(RESERVED_PREFIX)
+    return isinstance(slot, str) and slot.startswith(RESERVED_PREFIX) and not slot.startswith(LOCK_PREFIX)
 
 
 def key_at_node(key: str, node_id: str) -> str:

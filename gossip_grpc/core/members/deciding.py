@@ -47,7 +47,7 @@ class DecidingOrder:
         return min(map(self.rank, present), default=(0, ""))[1]
 
     def is_doubted(self, name: str) -> bool:
-        """Whether a member is passed over until it writes its record again. Release 0.9.0 would never do that."""
+        """Whether a member is passed over until it writes its record again."""
         if not (self.skips_doubted and (accusations := self._store.accusations(name))):
             return False
         record = self._store.members()[name]

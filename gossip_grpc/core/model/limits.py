@@ -69,6 +69,9 @@ MAX_NAME_LENGTH = 128
 RESERVED_PREFIX = "\0"
 """The prefix of internal keys, which clients cannot write. Service instances are stored under it."""
 
+LOCK_PREFIX = f"{RESERVED_PREFIX}lock/"
+"""The keys of locks (conditions/locks.py)."""
+
 FAIR_SHARE_FACTOR = 8
 """A client gets another slot only while it holds fewer than this many times the number of free slots."""
 
@@ -202,3 +205,8 @@ def _check_size(value: Value, limit: int, field: str) -> None:
     size = len(value.encode()) if isinstance(value, str) else len(value)
     if size > limit:
         raise LocalError(f"{field} has {size} bytes; at most {limit} are allowed", field=field)
+
+
+def is_internal_key(key: str) -> bool:
+    """Whether a key is in a folder of the node. A client may have stored another one before the prefix was reserved."""
+    return key.startswith(RESERVED_PREFIX) and "/" in key

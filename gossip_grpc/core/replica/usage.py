@@ -7,7 +7,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from gossip_grpc.core.crdt.counter.share_tables import ShareTables
-from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.limits import LOCK_PREFIX, RESERVED_PREFIX
 from gossip_grpc.core.model.records import (
     PLAIN_TYPES,
     RELEASED,
@@ -178,7 +178,7 @@ def data_type_of(kind: Kind, slot: object, content: object) -> DataType:
     data_type = _TYPE_OF_KIND[kind]
     if data_type is _KEYS:
         is_service = type(content) not in PLAIN_TYPES and str(slot).startswith(RESERVED_PREFIX)
-        return DataType.SERVICES if is_service else data_type
+        return DataType.SERVICES if is_service and not str(slot).startswith(LOCK_PREFIX) else data_type
     if data_type is _COUNTERS and isinstance(slot, tuple) and type(slot[0]) is Window:
         return DataType.WINDOWS
     return data_type

@@ -24,6 +24,7 @@ from gossip_grpc.lab.sim.schedule import (
     CLIENT_VERBS,
     CONDITION_VERBS,
     COPY_VERBS,
+    HOLD_VERB,
     NON_VOTER,
     OPERATOR_VERBS,
     SERIES_VERBS,
@@ -65,7 +66,7 @@ class Simulation(World):
             from gossip_grpc.lab.sim.copies import workload  # noqa: PLC0415  it imports the client, and so gRPC
 
             self.copies = workload.CopiesWorkload(self, lambda host: self.apply(Action(0.0, "leave", (host.name,))))
-        has_conditions = any(action.verb in CONDITION_VERBS for action in schedule.actions)
+        has_conditions = any(action.verb in (*CONDITION_VERBS, HOLD_VERB) for action in schedule.actions)
         self.conditions = ConditionsWorkload(self) if has_conditions else None
         for action in schedule.actions:
             self.events.at(action.time, self.apply, action)
@@ -82,7 +83,7 @@ class Simulation(World):
             self.services.apply(action)
         elif self.copies is not None and action.verb in COPY_VERBS:
             self.copies.apply(action)
-        elif self.conditions is not None and action.verb in CONDITION_VERBS:
+        elif self.conditions is not None and action.verb in (*CONDITION_VERBS, HOLD_VERB):
             self.conditions.apply(action)
         elif action.verb in OPERATOR_VERBS:
             apply_operator_action(self, action)

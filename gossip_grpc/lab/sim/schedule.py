@@ -66,6 +66,9 @@ COPY_VERBS = ("write", "wait-for-copies", "retire")
 CONDITION_VERBS = ("update", "update-if", "create", "remove", "transfer")
 """The actions of conditions/workload.py."""
 
+HOLD_VERB = "lock"
+"""The action of conditions/locks.py."""
+
 OPERATOR_VERBS = ("declare", "reload", "claim", "move", "readdress", "resolve", "forget-absent")
 """The actions of conditions/operator.py."""
 
@@ -219,6 +222,7 @@ class Action(NamedTuple):
     | wait-for-copies             | (node,)          | (client, number of members)                      |
     | retire                      | (node,)          | (seconds of the timeout,)                        |
     | update, create              | (node,)          | (must succeed: a bool, key, ...)                 |
+    | lock                        | (node,)          | (name, seconds)                                  |
     | declare, reload, resolve    | (node, ...)      | ()                                               |
     | claim, move                 | (node,)          | (zone,)                                          |
     | readdress, forget-absent    | (node,)          | ()                                               |
@@ -777,6 +781,15 @@ def _read_conditional(parser: _ScenarioParser) -> _Read:
     return (node,), (is_required, *dict.fromkeys(keys))
 
 
+def _read_hold(parser: _ScenarioParser) -> _Read:
+    node, name = parser.take_node(), parser.take_text("the name of a lock")
+    return (node,), (name, parser.take_value("a duration", spelling.read_duration))
+
+
+def _write_hold(action: Action) -> Iterable[str]:
+    return *action.nodes, action.args[0], spelling.write_duration(action.args[1])
+
+
 def _write_conditional(action: Action) -> Iterable[str]:
     is_required, *keys = action.args
     return *action.nodes, *keys, *["required"] * is_required
@@ -877,6 +890,7 @@ _VERBS = {
     "retire": _ActionCodec(
         _node_value_reader("a timeout", spelling.read_duration), _write_valued(spelling.write_duration)
     ),
+    HOLD_VERB: _ActionCodec(_read_hold, _write_hold),
     **dict.fromkeys(CONDITION_VERBS, _ActionCodec(_read_conditional, _write_conditional)),
     **dict.fromkeys(
         ("declare", "reload", "resolve"), _ActionCodec(lambda parser: (parser.take_nodes(), ()), _write_nodes)

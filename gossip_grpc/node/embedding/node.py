@@ -26,7 +26,7 @@ from gossip_grpc.errors import (
     Reason,
     UnavailableError,
 )
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, lock_pb2
 from gossip_grpc.node.embedding.bare_node import BareNode, check_files, run_loop
 from gossip_grpc.node.embedding.buffered_counters import BufferedCalls, use_buffer
 from gossip_grpc.node.embedding.direct_calls import DIRECT_READS, DIRECT_WRITES, DirectRead, DirectWrite
@@ -55,7 +55,11 @@ MAX_BUFFER_DELAY = 0.5
 
 _MEMORY = common_pb2.DURABILITY_MEMORY
 
-_READS_WITH_PEERS = (cluster_pb2.ClusterServicePingRequest, cluster_pb2.ClusterServiceWaitForCopiesRequest)
+_READS_WITH_PEERS = (
+    cluster_pb2.ClusterServicePingRequest,
+    cluster_pb2.ClusterServiceWaitForCopiesRequest,
+    lock_pb2.LockServiceGetLockRequest,
+)
 """Requests that are read-only, but that a stopped node cannot serve."""
 
 
@@ -176,7 +180,9 @@ class Node(BareNode, AsyncCluster):
 
     async def _call_servicer(self, call: ClientCall[T]) -> T:
         is_read = not is_write(call.message)
-        needs_peers = not is_read or isinstance(call.message, _READS_WITH_PEERS)
+        needs_peers = (
+            not is_read or isinstance(call.message, _READS_WITH_PEERS) or getattr(call.message, "linearizable", False)
+        )
         servicers = self._require_servicers() if needs_peers else self._servicers_for_read()
         if not is_read:
             self._written_at = time.monotonic()

@@ -1,4 +1,4 @@
-"""Keeps which writes other nodes have confirmed, in an optional row of the table `meta` that older releases ignore.
+"""Keeps which writes other nodes have confirmed, in an optional row of the table `meta`.
 
 Without the row, a node that restarts offline would report all its writes as unconfirmed. An outdated row only makes the
 node report too many.

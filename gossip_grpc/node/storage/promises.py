@@ -1,16 +1,12 @@
-"""Keeps a node's `Promise` in optional rows of the table `meta`, which older releases ignore.
+"""Keeps a node's `Promise` in optional rows of the table `meta`.
 
-| row | content | known since |
-| --- | --- | --- |
-| `promise` | the holder, the range and the voters | 0.9.0 |
-| `held` | the position of the held group, and the node's standing | 0.10.0 |
-| `held_records` | the records of that group. They may be large, so only a change rewrites them | 0.10.0 |
+| row | content |
+| --- | --- |
+| `promise` | the holder, the range and the voters |
+| `held` | the position of the held group, and the node's standing |
+| `held_records` | the records of that group. They may be large, so only a change rewrites them |
 
-The first two also have the running time of their commit. If an older release has run since, the row is outdated.
-
-A rollback to 0.9.0 loses the held records, which may be an acknowledged write. So while there are any, older releases
-read the next generation from the disk (`Head.generation_offset`). A vote belongs to one generation, so no majority then
-relies on this voter until it has caught up.
+The first two also have the running time of their commit. A row with another time than the head's is outdated.
 """
 
 from __future__ import annotations
@@ -34,7 +30,6 @@ def add_promise(head: Head, promise: Promise) -> Head:
     return head._replace(
         promise="" if granted == _NO_PROMISE[:4] else _encode([time, *granted]),
         held=_encode([time, *held]) if any(held) else "",
-        holding_milliseconds=time if promise.held.records else 0,
     )
 
 

@@ -150,8 +150,8 @@ class Head(NamedTuple):
         event_horizon: after a graceful shutdown, which writes may have been events (core/crdt/event_gaps.py).
         voters_milliseconds: the running time at which the stored voters were last current (voters.py); 0 for never.
         promise: the node's promise as a voter (promises.py).
-        held: the parts of that promise that release 0.9.0 does not know.
-        holding_milliseconds: the running time of the commit if the node held records then; otherwise 0.
+        held: the position of its held group, and the node's standing.
+        holding_milliseconds: always written as 0. A disk where it is the running time has stored the next generation.
     """
 
     cluster: str
@@ -167,11 +167,6 @@ class Head(NamedTuple):
     promise: str = ""
     held: str = ""
     holding_milliseconds: int = 0
-
-    @property
-    def generation_offset(self) -> int:
-        """Added to the stored generation, so that a rollback that drops held records begins a new one (promises.py)."""
-        return int(0 < self.holding_milliseconds == self.running_milliseconds)
 
 
 # One statement, because the writer thread waits for the GIL after each.
@@ -298,7 +293,6 @@ MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {
 
 
 def write_head(connection: sqlite3.Connection, head: Head) -> None:
-    head = head._replace(generation=head.generation + head.generation_offset)
     values = [value if isinstance(value, str) else pack(int(value)) for value in head]
     connection.execute(_WRITE_HEAD, [*values, checksum_of(*sorted(zip(Head._fields, values, strict=True)))])
 
@@ -341,7 +335,8 @@ def read_head(connection: sqlite3.Connection) -> Head:
         facts[name] = value if isinstance(value, str) else unpack(value)
     head = Head(**facts)
     return head._replace(
-        generation=head.generation - head.generation_offset,
+        generation=head.generation - (0 < head.holding_milliseconds == head.running_milliseconds),
+        holding_milliseconds=0,
         closed=bool(head.closed),
         restored=bool(head.restored),
     )

@@ -1,4 +1,4 @@
-"""Keeps the cluster's voters in an optional row of the table `meta`, which older releases ignore."""
+"""Keeps the cluster's voters in an optional row of the table `meta`."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ def write_voters(connection: sqlite3.Connection, voters: Voters) -> None:
 
 
 def read_voters(connection: sqlite3.Connection, head: Head) -> Voters:
-    """Return the stored voters; none if they come from a backup, or if an older release has run since."""
+    """Return the stored voters; none if they come from a backup, or are older than the last commit."""
     row = connection.execute("SELECT value FROM meta WHERE name = 'voters'").fetchone()
     if row is None or head.restored or not 0 < head.running_milliseconds == head.voters_milliseconds:
         return ()

@@ -34,6 +34,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.server.servicers.locks import iter_holds
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.node_settings import SETTINGS
 from gossip_grpc.version import __version__
@@ -161,6 +162,7 @@ class _NodeCollector:
         yield from self._zone_metrics()
         yield from self._unconfirmed_metrics()
         yield from self._instance_metrics()
+        yield from self._lock_metrics()
         yield from self._gossip_metrics()
         yield from self._store_metrics()
         yield from self._client_metrics()
@@ -256,6 +258,14 @@ class _NodeCollector:
         text = "How long the oldest of those writes has been waiting; 0 without any."
         ages = [(place, one.age) for place, one in found.items()]
         yield _gauge("gossip_unconfirmed_age_seconds", text, ages, "scope")
+
+    def _lock_metrics(self) -> Iterator[Metric]:
+        holds = iter_holds(self._node.engine.store, self._node.driver.now())
+        text = "1 for each held lock, with the client that holds it. Only the first locks by name have a series."
+        held = GaugeMetricFamily("gossip_lock_held", text, labels=["name", "client"])
+        for name, hold in islice(holds, MAX_LABELLED_SERIES):
+            held.add_metric([name, hold.client], 1)
+        yield held
 
     def _zone_metrics(self) -> Iterator[Metric]:
         if not (sites := self._node.engine.view.sites.describe_sites()):

@@ -51,6 +51,7 @@ HANDLER_VARIABLES = (
     "GOSSIP_QUERY",
     "GOSSIP_QUERY_FROM",
     "GOSSIP_QUERY_ID",
+    "GOSSIP_LOCK_TOKEN",
 )
 """Environment variables that the commands of handlers and responders receive. Such a command may start a node."""
 

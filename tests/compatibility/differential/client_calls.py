@@ -126,6 +126,11 @@ def close_client(_, node):
         return type(error).__name__
 
 
+def read_while_locked(node, read):
+    with node.client.lock(KEY, value="here"):
+        return [(one.name, one.value) for one in read()]
+
+
 def list_values(versions):
     return [(one.key, one.value, one.state) for one in versions]
 
@@ -133,6 +138,7 @@ def list_values(versions):
 CALLS = {
     "kv.put": lambda put, node: (put(KEY, "put", ttl=HOUR), read_entries(node)),
     "kv.get": lambda get, _: (get(KEY), get("none", default="default")),
+    "kv.get_many": lambda get_many, _: get_many([KEY, "none"]),
     "kv.update": lambda update, node: (
         update(KEY, str.upper),
         update(f"{KEY}/updated", str.upper, default="default", ttl=2 * HOUR),
@@ -173,6 +179,10 @@ CALLS = {
         publish(KEY, "event", ordering_key="key", request_id="once") for _ in range(2)
     ],
     "event.subscribe": lambda subscribe, _: [one.event for one in read_snapshot(subscribe("none", KEY, retained=True))],
+    "lock": lambda _, node: (read_while_locked(node, list), node.client.get_lock(KEY)),
+    "get_lock": lambda get_lock, node: read_while_locked(node, lambda: [get_lock(KEY)]),
+    "watch_lock": lambda watch, node: read_while_locked(node, lambda: [read_first(watch(KEY))]),
+    "locks": lambda locks, node: read_while_locked(node, lambda: locks(KEY)),
     "query.respond": respond_to_query,
     "query.ask": lambda ask, _: sorted((one.node_id, one.status) for one in ask("none", timeout=20)),
     "register": register_instance,
@@ -196,7 +206,6 @@ CALLS = {
     "ping": lambda ping, _: type(ping("b")).__name__,
     "join": lambda join, node: [seed.node_id for seed in join(node.client.explain("b").member.peer_address)],
     "clients": lambda clients, _: len(clients(limit=1).clients),
-    "has_turn": lambda has_turn, _: has_turn("job", among={"role": "method"}),
     "wait_for_copies": lambda wait, _: wait(timeout=20),
     "backup": lambda backup, _: b"".join(backup())[:15],
     "diagnose": lambda diagnose, _: dict.fromkeys(dict(diagnose()), "present"),

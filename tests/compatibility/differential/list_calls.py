@@ -92,6 +92,11 @@ def check_conditions(trial):
     return trial.list_keys()
 
 
+def get_keys(trial):
+    trial.client.kv.put_many(dict.fromkeys(trial.keys, "old"))
+    return len(trial.call("KeyValueService.GetMany", keys=trial.pick(trial.keys)).entries)
+
+
 def change_set(trial, method, **fields):
     if method == "Remove":
         trial.client.set.add(trial.name, "a", "b", "c")
@@ -203,6 +208,7 @@ SCENARIOS = {
         trial, "KeyValueService.Apply", "deletes", trial.keys
     ),
     "KeyValueServiceApplyRequest.conditions": check_conditions,
+    "KeyValueServiceGetManyRequest.keys": get_keys,
     "KeyValueServiceDeleteManyRequest.entries": lambda trial: delete_keys(
         trial, "KeyValueService.DeleteMany", "entries", [{"key": key} for key in trial.keys]
     ),

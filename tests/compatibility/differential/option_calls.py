@@ -253,6 +253,19 @@ def use_new_fields(node):
     registration = {"service": "new", "address": "127.0.0.1", "port": 9005, "holder": "unique"}
     node.call("DiscoveryService.Hold", "with a unique holder", 1, registration=registration, is_holder_unique=True)
     node.call("KeyValueService.List", "one level", separator="/", keys_only=True, reverse=True)
+    found = node.call("KeyValueService.Get", "linearizable", key="new/expiry", linearizable=True)
+    for name in "new/other", "new/lock":
+        held = node.call("LockService.Lock", name, name=name, holder="one", ttl="60s", value="here")
+    if held is not None:
+        hold = {"name": "new/lock", "token": held.hold.token}
+        node.call("LockService.Lock", "renewal", **hold)
+        node.call("LockService.GetLock", name="new/lock", after_token=1, wait="1s")
+        page = node.call("LockService.ListLocks", "first", prefix="new/", page_size=1)
+        node.call("LockService.ListLocks", "second", prefix="new/", page_token=page.next_page_token)
+        node.call("KeyValueService.Apply", "with a hold", conditions=[{"key": "new/lock", "hold": hold["token"]}])
+        node.call("LockService.Unlock", **hold)
+    session = {"dots": [MessageToDict(found.entry.dot)]} if found else {}
+    node.call("KeyValueService.GetMany", keys=["new/expiry"], linearizable=True, session=session)
 
 
 def use_options(node):

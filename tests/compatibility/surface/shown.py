@@ -47,6 +47,7 @@ kv load: {entries}
 kv create: login ann
 kv apply: --if-absent nothing --put login bob
 wait-for-copies: --timeout 3m
+locks:
 kv get: greeting
 kv list:
 kv dump:
@@ -114,6 +115,7 @@ FAILURES = {
     "kv get": "wrong usage",
     "status --address 127.0.0.1:1": "unreachable",
     "query ask nothing": "incomplete query",
+    "lock report --wait 0 -- true": "a taken lock",
     "members forget A": "any other failure",
 }
 
@@ -153,6 +155,7 @@ def shown(folder: Path) -> Iterator[str]:
     entries.write_text('{"key": "loaded", "value": "1"}\n')
     with _cluster(folder, key) as node:
         os.environ |= {"GOSSIP_ADDRESS": node.client_address, "GOSSIP_CLUSTER_KEY_FILE": str(key)}
+        node.lock("report", value="here")  # ends with the node
         with node.query.respond("version", lambda _: "1"):
             yield from _json(SESSION, folder=folder, entries=entries, seed=node.peer_address)
         yield from (f"exit code {_run(line)[1]} of a command: {what}" for line, what in FAILURES.items())

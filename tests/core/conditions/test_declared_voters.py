@@ -21,6 +21,8 @@ from tests.core.conditions.scenarios import (
     update_now,
 )
 
+pytestmark = pytest.mark.usefixtures("without_locks")
+
 DECLARED = f"cluster 3 declared=on bootstrap=2s; {DISKS}; at 1s update n1 list"
 NAMES = ("n1", "n2", "n3")
 

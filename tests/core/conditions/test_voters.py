@@ -30,6 +30,8 @@ from tests.core.conditions.scenarios import (
     wait_until,
 )
 
+pytestmark = pytest.mark.usefixtures("without_locks")
+
 
 def grow(time, voters, added):
     """The actions with which an operator lists these voters and starts the added ones."""

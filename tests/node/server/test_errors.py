@@ -27,7 +27,16 @@ from gossip_grpc.core.model.limits import FairQuota, Limits
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.writing.writes import Writes
 from gossip_grpc.errors import Reason
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, counter_pb2, history_pb2, kv_pb2, peer_pb2, query_pb2
+from gossip_grpc.gen.gossip.v1 import (
+    cluster_pb2,
+    common_pb2,
+    counter_pb2,
+    history_pb2,
+    kv_pb2,
+    lock_pb2,
+    peer_pb2,
+    query_pb2,
+)
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.peers.member_calls import OutcomeUnknownError
 from gossip_grpc.node.queries.asking import MAX_ASKED_QUERIES
@@ -49,6 +58,7 @@ GET = "gossip.v1.KeyValueService/Get"
 PUT = "gossip.v1.KeyValueService/Put"
 PUT_MANY = "gossip.v1.KeyValueService/PutMany"
 APPLY = "gossip.v1.KeyValueService/Apply"
+LOCK = "gossip.v1.LockService/Lock"
 PUSH = "gossip.v1.PeerService/Push"
 WATCH = "gossip.v1.ClusterService/WatchMembers"
 
@@ -311,14 +321,11 @@ async def _(bench: Bench) -> Told:
 
 @provokes(Reason.OUTCOME_UNKNOWN)
 async def _(bench: Bench) -> Told:
-    return await fail_at_deciding_member(bench, OutcomeUnknownError("closed"))
-
-
-async def fail_at_deciding_member(bench: Bench, error: Exception) -> Told:
     async def break_off(*_: object, **__: object) -> None:
-        raise error
+        raise OutcomeUnknownError("closed")
 
-    bench.monkeypatch.setattr(bench.node.engine.conditions.order, "select_member", lambda: "other")
+    bench.monkeypatch.setattr(bench.node.engine.conditions, "route_call", lambda: "other")
+    bench.monkeypatch.setattr(bench.node.engine.conditions, "check_member", lambda _: None)
     bench.monkeypatch.setattr(bench.node.driver.members, "call", break_off)
     return await bench.fail(APPLY, CREATE)
 
@@ -326,9 +333,26 @@ async def fail_at_deciding_member(bench: Bench, error: Exception) -> Told:
 @provokes(Reason.NO_MAJORITY)
 async def _(bench: Bench) -> Told:
     conditions = bench.node.engine.conditions
-    bench.monkeypatch.setattr(conditions, "is_strict", True)
     bench.monkeypatch.setattr(conditions.rules, "list_unreached", lambda: ["b", "c"])
     return await bench.fail(APPLY, CREATE)
+
+
+@provokes(Reason.NO_VOTERS)
+async def _(bench: Bench) -> Told:
+    node, other = bench.node, Origin("other", 1)
+    node.driver.step(partial(node.engine.on_push, other, closed_port(), [member(other)], None))
+    return await bench.fail(APPLY, CREATE)
+
+
+@provokes(Reason.LOCK_HELD, metadata={"token": ANY})
+async def _(bench: Bench) -> Told:
+    async with bench.node.lock("job"):
+        return await bench.fail(LOCK, lock_pb2.LockServiceLockRequest(name="job", holder="second"))
+
+
+@provokes(Reason.LOCK_LOST)
+async def _(bench: Bench) -> Told:
+    return await bench.fail(LOCK, lock_pb2.LockServiceLockRequest(name="job", token=1))
 
 
 @provokes(Reason.COPIES_MISSING, metadata={"node_id": "a", "copies": "", "copy_count": "0"})

@@ -37,6 +37,7 @@ SERVICES = {
     "gossip.v1.EventService",
     "gossip.v1.HistoryService",
     "gossip.v1.KeyValueService",
+    "gossip.v1.LockService",
     "gossip.v1.PipelineService",
     "gossip.v1.QueryService",
     "gossip.v1.SetService",

@@ -111,15 +111,10 @@ def test_a_stored_promise_has_its_group_unless_it_is_a_backup_or_0_9_has_run_sin
                 read_promise(database, head._replace(**damage))
 
 
-@pytest.mark.parametrize(("held", "generation"), [(GROUP, 6), (Group(GROUP.position), 5)], ids=["held", "stored"])
-def test_a_rollback_that_drops_held_records_begins_a_generation_without_a_vote(held, generation):
-    head = add_promise(Head("default", "a", 5, running_milliseconds=7), PROMISE._replace(held=held))
+def test_a_disk_that_has_stored_the_next_generation_with_its_held_group_keeps_its_own():
     with closing(sqlite3.connect(":memory:")) as database:
-        create_tables(database, head)
-        assert read_head(database) == head
-        assert database.execute("SELECT value FROM meta WHERE name = 'generation'").fetchone() == (generation,)
-        database.execute("UPDATE meta SET value = 8 WHERE name = 'running_milliseconds'")  # 0.9.0 commits
-        assert read_head(database).generation == generation
+        create_tables(database, Head("default", "a", 6, running_milliseconds=7, holding_milliseconds=7))
+        assert read_head(database) == Head("default", "a", 5, running_milliseconds=7)
 
 
 def test_requests_and_votes_keep_their_fields_on_the_wire():

@@ -12,7 +12,8 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from gossip_grpc import AsyncClient, Node, PermissionDeniedError
-from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
+from gossip_grpc.client.operations.locks import acquire_lock
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, lock_pb2
 from gossip_grpc.node.server.access import certificates
 from gossip_grpc.node.server.servicers import history
 from gossip_grpc.node.server.transport.listeners import CLIENT_SERVICES
@@ -47,6 +48,7 @@ async def write_everything(node: Node, names: list[str]) -> None:
         await node.counter.add(name, 1, window=31_536_000)
         await node.set.add(name, "element")
         await node.renew(name, 80, ttl=600)
+        await node.run(acquire_lock(lock_pb2.LockServiceLockRequest(name=name, holder="test", ttl={"seconds": 60}), 30))
 
 
 def allow(directory: Path, *prefixes: str) -> str:

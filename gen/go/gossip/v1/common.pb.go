@@ -189,6 +189,12 @@ const (
 	Right_RIGHT_RESPOND Right = 13
 	// Read access to the keys of all `conditions`, and write access to those of all `puts` and `deletes`.
 	Right_RIGHT_CHECK_AND_WRITE Right = 20
+	// Write access to the key that has the lock's `name`.
+	Right_RIGHT_HOLD_LOCK Right = 21
+	// Read access to the key that has the lock's `name`.
+	Right_RIGHT_READ_LOCK Right = 22
+	// Read access to all `keys`.
+	Right_RIGHT_READ_KEYS Right = 23
 )
 
 // Enum value maps for Right.
@@ -209,6 +215,9 @@ var (
 		12: "RIGHT_ASK",
 		13: "RIGHT_RESPOND",
 		20: "RIGHT_CHECK_AND_WRITE",
+		21: "RIGHT_HOLD_LOCK",
+		22: "RIGHT_READ_LOCK",
+		23: "RIGHT_READ_KEYS",
 	}
 	Right_value = map[string]int32{
 		"RIGHT_UNSPECIFIED":       0,
@@ -226,6 +235,9 @@ var (
 		"RIGHT_ASK":               12,
 		"RIGHT_RESPOND":           13,
 		"RIGHT_CHECK_AND_WRITE":   20,
+		"RIGHT_HOLD_LOCK":         21,
+		"RIGHT_READ_LOCK":         22,
+		"RIGHT_READ_KEYS":         23,
 	}
 )
 
@@ -892,7 +904,7 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"\x14SYNC_STATUS_MINORITY\x10\x04\x12\x1b\n" +
 	"\x17SYNC_STATUS_CATCHING_UP\x10\x05\x12\x17\n" +
 	"\x13SYNC_STATUS_IN_SYNC\x10\x06\x12\x17\n" +
-	"\x13SYNC_STATUS_STOPPED\x10\a*\xca\x02\n" +
+	"\x13SYNC_STATUS_STOPPED\x10\a*\x89\x03\n" +
 	"\x05Right\x12\x15\n" +
 	"\x11RIGHT_UNSPECIFIED\x10\x00\x12\x17\n" +
 	"\x13RIGHT_AUTHENTICATED\x10\x01\x12\x0f\n" +
@@ -909,7 +921,10 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"\x17RIGHT_READ_WRITE_PREFIX\x10\v\x12\r\n" +
 	"\tRIGHT_ASK\x10\f\x12\x11\n" +
 	"\rRIGHT_RESPOND\x10\r\x12\x19\n" +
-	"\x15RIGHT_CHECK_AND_WRITE\x10\x14*\x8b\x01\n" +
+	"\x15RIGHT_CHECK_AND_WRITE\x10\x14\x12\x13\n" +
+	"\x0fRIGHT_HOLD_LOCK\x10\x15\x12\x13\n" +
+	"\x0fRIGHT_READ_LOCK\x10\x16\x12\x13\n" +
+	"\x0fRIGHT_READ_KEYS\x10\x17*\x8b\x01\n" +
 	"\x05Retry\x12\x15\n" +
 	"\x11RETRY_UNSPECIFIED\x10\x00\x12\x13\n" +
 	"\x0fRETRY_READ_ONLY\x10\x01\x12\x14\n" +

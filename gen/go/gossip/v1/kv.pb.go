@@ -215,7 +215,10 @@ type KeyValueServiceGetRequest struct {
 	// The response reflects at least the writes that this session has seen. The node waits for them until shortly before
 	// the deadline, and then fails with DEADLINE_EXCEEDED, reason SESSION_BEHIND, and the missing writes. Absent: no
 	// wait.
-	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// Whether a majority of the site's voters confirms that the response reflects every conditional write that was
+	// acknowledged before this call. It then fails as Apply does. Default: a local read.
+	Linearizable  bool `protobuf:"varint,3,opt,name=linearizable,proto3" json:"linearizable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -264,20 +267,148 @@ func (x *KeyValueServiceGetRequest) GetSession() *Session {
 	return nil
 }
 
+func (x *KeyValueServiceGetRequest) GetLinearizable() bool {
+	if x != nil {
+		return x.Linearizable
+	}
+	return false
+}
+
+// Request of GetMany.
+type KeyValueServiceGetManyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The keys: 1 to 100. Their values may have 3 MiB in all.
+	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	// As in Get.
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// As in Get.
+	Linearizable  bool `protobuf:"varint,3,opt,name=linearizable,proto3" json:"linearizable,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceGetManyRequest) Reset() {
+	*x = KeyValueServiceGetManyRequest{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceGetManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceGetManyRequest) ProtoMessage() {}
+
+func (x *KeyValueServiceGetManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceGetManyRequest.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceGetManyRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *KeyValueServiceGetManyRequest) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *KeyValueServiceGetManyRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeyValueServiceGetManyRequest) GetLinearizable() bool {
+	if x != nil {
+		return x.Linearizable
+	}
+	return false
+}
+
+// Response of GetMany.
+type KeyValueServiceGetManyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The entries of the keys that have a value, in the order of the request.
+	Entries []*Entry `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	// Session token of the writes that this response reflects.
+	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceGetManyResponse) Reset() {
+	*x = KeyValueServiceGetManyResponse{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceGetManyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceGetManyResponse) ProtoMessage() {}
+
+func (x *KeyValueServiceGetManyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceGetManyResponse.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceGetManyResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *KeyValueServiceGetManyResponse) GetEntries() []*Entry {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *KeyValueServiceGetManyResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
 // Response of Get.
 type KeyValueServiceGetResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The requested entry. Always set.
 	Entry *Entry `protobuf:"bytes,1,opt,name=entry,proto3" json:"entry,omitempty"`
 	// Session token of the write that set the value. Always set.
-	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// Confirms `linearizable`, which a node of the last release ignores.
+	IsLinearizable bool `protobuf:"varint,3,opt,name=is_linearizable,json=isLinearizable,proto3" json:"is_linearizable,omitempty"`
+	unknownFields  protoimpl.UnknownFields
+	sizeCache      protoimpl.SizeCache
 }
 
 func (x *KeyValueServiceGetResponse) Reset() {
 	*x = KeyValueServiceGetResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[2]
+	mi := &file_gossip_v1_kv_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -289,7 +420,7 @@ func (x *KeyValueServiceGetResponse) String() string {
 func (*KeyValueServiceGetResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[2]
+	mi := &file_gossip_v1_kv_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -302,7 +433,7 @@ func (x *KeyValueServiceGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceGetResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceGetResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeyValueServiceGetResponse) GetEntry() *Entry {
@@ -317,6 +448,13 @@ func (x *KeyValueServiceGetResponse) GetSession() *Session {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *KeyValueServiceGetResponse) GetIsLinearizable() bool {
+	if x != nil {
+		return x.IsLinearizable
+	}
+	return false
 }
 
 // Request of Put.
@@ -343,7 +481,7 @@ type KeyValueServicePutRequest struct {
 
 func (x *KeyValueServicePutRequest) Reset() {
 	*x = KeyValueServicePutRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[3]
+	mi := &file_gossip_v1_kv_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -355,7 +493,7 @@ func (x *KeyValueServicePutRequest) String() string {
 func (*KeyValueServicePutRequest) ProtoMessage() {}
 
 func (x *KeyValueServicePutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[3]
+	mi := &file_gossip_v1_kv_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -368,7 +506,7 @@ func (x *KeyValueServicePutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *KeyValueServicePutRequest) GetKey() string {
@@ -428,7 +566,7 @@ type KeyValueServicePutResponse struct {
 
 func (x *KeyValueServicePutResponse) Reset() {
 	*x = KeyValueServicePutResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[4]
+	mi := &file_gossip_v1_kv_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -440,7 +578,7 @@ func (x *KeyValueServicePutResponse) String() string {
 func (*KeyValueServicePutResponse) ProtoMessage() {}
 
 func (x *KeyValueServicePutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[4]
+	mi := &file_gossip_v1_kv_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -453,7 +591,7 @@ func (x *KeyValueServicePutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyValueServicePutResponse) GetSession() *Session {
@@ -493,7 +631,7 @@ type KeyValueServiceDeleteRequest struct {
 
 func (x *KeyValueServiceDeleteRequest) Reset() {
 	*x = KeyValueServiceDeleteRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[5]
+	mi := &file_gossip_v1_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -505,7 +643,7 @@ func (x *KeyValueServiceDeleteRequest) String() string {
 func (*KeyValueServiceDeleteRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[5]
+	mi := &file_gossip_v1_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -518,7 +656,7 @@ func (x *KeyValueServiceDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceDeleteRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KeyValueServiceDeleteRequest) GetKey() string {
@@ -558,7 +696,7 @@ type KeyValueServiceDeleteResponse struct {
 
 func (x *KeyValueServiceDeleteResponse) Reset() {
 	*x = KeyValueServiceDeleteResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[6]
+	mi := &file_gossip_v1_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -570,7 +708,7 @@ func (x *KeyValueServiceDeleteResponse) String() string {
 func (*KeyValueServiceDeleteResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[6]
+	mi := &file_gossip_v1_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -583,7 +721,7 @@ func (x *KeyValueServiceDeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceDeleteResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *KeyValueServiceDeleteResponse) GetSession() *Session {
@@ -636,7 +774,7 @@ type KeyValueServiceListRequest struct {
 
 func (x *KeyValueServiceListRequest) Reset() {
 	*x = KeyValueServiceListRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[7]
+	mi := &file_gossip_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -648,7 +786,7 @@ func (x *KeyValueServiceListRequest) String() string {
 func (*KeyValueServiceListRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[7]
+	mi := &file_gossip_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -661,7 +799,7 @@ func (x *KeyValueServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceListRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *KeyValueServiceListRequest) GetPrefix() string {
@@ -735,7 +873,7 @@ type KeyValueServiceListResponse struct {
 
 func (x *KeyValueServiceListResponse) Reset() {
 	*x = KeyValueServiceListResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[8]
+	mi := &file_gossip_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -747,7 +885,7 @@ func (x *KeyValueServiceListResponse) String() string {
 func (*KeyValueServiceListResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[8]
+	mi := &file_gossip_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -760,7 +898,7 @@ func (x *KeyValueServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceListResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KeyValueServiceListResponse) GetEntries() []*Entry {
@@ -801,7 +939,7 @@ type PutManyEntry struct {
 
 func (x *PutManyEntry) Reset() {
 	*x = PutManyEntry{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	mi := &file_gossip_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -813,7 +951,7 @@ func (x *PutManyEntry) String() string {
 func (*PutManyEntry) ProtoMessage() {}
 
 func (x *PutManyEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	mi := &file_gossip_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -826,7 +964,7 @@ func (x *PutManyEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutManyEntry.ProtoReflect.Descriptor instead.
 func (*PutManyEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *PutManyEntry) GetKey() string {
@@ -873,7 +1011,7 @@ type KeyValueServicePutManyRequest struct {
 
 func (x *KeyValueServicePutManyRequest) Reset() {
 	*x = KeyValueServicePutManyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -885,7 +1023,7 @@ func (x *KeyValueServicePutManyRequest) String() string {
 func (*KeyValueServicePutManyRequest) ProtoMessage() {}
 
 func (x *KeyValueServicePutManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -898,7 +1036,7 @@ func (x *KeyValueServicePutManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutManyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutManyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *KeyValueServicePutManyRequest) GetEntries() []*PutManyEntry {
@@ -937,7 +1075,7 @@ type KeyValueServicePutManyResponse struct {
 
 func (x *KeyValueServicePutManyResponse) Reset() {
 	*x = KeyValueServicePutManyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[11]
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -949,7 +1087,7 @@ func (x *KeyValueServicePutManyResponse) String() string {
 func (*KeyValueServicePutManyResponse) ProtoMessage() {}
 
 func (x *KeyValueServicePutManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[11]
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -962,7 +1100,7 @@ func (x *KeyValueServicePutManyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutManyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutManyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *KeyValueServicePutManyResponse) GetSession() *Session {
@@ -997,7 +1135,7 @@ type DeleteManyEntry struct {
 
 func (x *DeleteManyEntry) Reset() {
 	*x = DeleteManyEntry{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1009,7 +1147,7 @@ func (x *DeleteManyEntry) String() string {
 func (*DeleteManyEntry) ProtoMessage() {}
 
 func (x *DeleteManyEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1022,7 +1160,7 @@ func (x *DeleteManyEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteManyEntry.ProtoReflect.Descriptor instead.
 func (*DeleteManyEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DeleteManyEntry) GetKey() string {
@@ -1047,7 +1185,7 @@ type KeyValueServiceDeleteManyRequest struct {
 
 func (x *KeyValueServiceDeleteManyRequest) Reset() {
 	*x = KeyValueServiceDeleteManyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1059,7 +1197,7 @@ func (x *KeyValueServiceDeleteManyRequest) String() string {
 func (*KeyValueServiceDeleteManyRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1072,7 +1210,7 @@ func (x *KeyValueServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceDeleteManyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteManyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *KeyValueServiceDeleteManyRequest) GetEntries() []*DeleteManyEntry {
@@ -1111,7 +1249,7 @@ type KeyValueServiceDeleteManyResponse struct {
 
 func (x *KeyValueServiceDeleteManyResponse) Reset() {
 	*x = KeyValueServiceDeleteManyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1123,7 +1261,7 @@ func (x *KeyValueServiceDeleteManyResponse) String() string {
 func (*KeyValueServiceDeleteManyResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1136,7 +1274,7 @@ func (x *KeyValueServiceDeleteManyResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use KeyValueServiceDeleteManyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteManyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *KeyValueServiceDeleteManyResponse) GetSession() *Session {
@@ -1171,6 +1309,7 @@ type Condition struct {
 	//
 	//	*Condition_Dot
 	//	*Condition_Absent
+	//	*Condition_Hold
 	Expected      isCondition_Expected `protobuf_oneof:"expected"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1178,7 +1317,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1190,7 +1329,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1203,7 +1342,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *Condition) GetKey() string {
@@ -1238,6 +1377,15 @@ func (x *Condition) GetAbsent() bool {
 	return false
 }
 
+func (x *Condition) GetHold() uint64 {
+	if x != nil {
+		if x, ok := x.Expected.(*Condition_Hold); ok {
+			return x.Hold
+		}
+	}
+	return 0
+}
+
 type isCondition_Expected interface {
 	isCondition_Expected()
 }
@@ -1252,9 +1400,17 @@ type Condition_Absent struct {
 	Absent bool `protobuf:"varint,3,opt,name=absent,proto3,oneof"`
 }
 
+type Condition_Hold struct {
+	// `key` is the name of a lock, whose hold has this token. Otherwise the call fails with ABORTED, reason LOCK_LOST,
+	// also with `return_conflict`.
+	Hold uint64 `protobuf:"varint,4,opt,name=hold,proto3,oneof"`
+}
+
 func (*Condition_Dot) isCondition_Expected() {}
 
 func (*Condition_Absent) isCondition_Expected() {}
+
+func (*Condition_Hold) isCondition_Expected() {}
 
 // One put of Apply.
 type ApplyPut struct {
@@ -1277,7 +1433,7 @@ type ApplyPut struct {
 
 func (x *ApplyPut) Reset() {
 	*x = ApplyPut{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1289,7 +1445,7 @@ func (x *ApplyPut) String() string {
 func (*ApplyPut) ProtoMessage() {}
 
 func (x *ApplyPut) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1302,7 +1458,7 @@ func (x *ApplyPut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPut.ProtoReflect.Descriptor instead.
 func (*ApplyPut) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *ApplyPut) GetKey() string {
@@ -1364,7 +1520,7 @@ type KeyValueServiceApplyRequest struct {
 
 func (x *KeyValueServiceApplyRequest) Reset() {
 	*x = KeyValueServiceApplyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1376,7 +1532,7 @@ func (x *KeyValueServiceApplyRequest) String() string {
 func (*KeyValueServiceApplyRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1389,7 +1545,7 @@ func (x *KeyValueServiceApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceApplyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceApplyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *KeyValueServiceApplyRequest) GetConditions() []*Condition {
@@ -1447,7 +1603,7 @@ type Conflict struct {
 
 func (x *Conflict) Reset() {
 	*x = Conflict{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1459,7 +1615,7 @@ func (x *Conflict) String() string {
 func (*Conflict) ProtoMessage() {}
 
 func (x *Conflict) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1472,7 +1628,7 @@ func (x *Conflict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Conflict.ProtoReflect.Descriptor instead.
 func (*Conflict) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Conflict) GetKey() string {
@@ -1506,7 +1662,7 @@ type KeyValueServiceApplyResponse struct {
 
 func (x *KeyValueServiceApplyResponse) Reset() {
 	*x = KeyValueServiceApplyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1518,7 +1674,7 @@ func (x *KeyValueServiceApplyResponse) String() string {
 func (*KeyValueServiceApplyResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceApplyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1531,7 +1687,7 @@ func (x *KeyValueServiceApplyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceApplyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceApplyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *KeyValueServiceApplyResponse) GetSession() *Session {
@@ -1585,7 +1741,7 @@ type KeyValueServiceWatchRequest struct {
 
 func (x *KeyValueServiceWatchRequest) Reset() {
 	*x = KeyValueServiceWatchRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[20]
+	mi := &file_gossip_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1597,7 +1753,7 @@ func (x *KeyValueServiceWatchRequest) String() string {
 func (*KeyValueServiceWatchRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[20]
+	mi := &file_gossip_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1610,7 +1766,7 @@ func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *KeyValueServiceWatchRequest) GetPrefix() string {
@@ -1693,7 +1849,7 @@ type KeyValueServiceWatchResponse struct {
 
 func (x *KeyValueServiceWatchResponse) Reset() {
 	*x = KeyValueServiceWatchResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[21]
+	mi := &file_gossip_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1705,7 +1861,7 @@ func (x *KeyValueServiceWatchResponse) String() string {
 func (*KeyValueServiceWatchResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[21]
+	mi := &file_gossip_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1718,7 +1874,7 @@ func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *KeyValueServiceWatchResponse) GetKind() KeyValueEventKind {
@@ -1826,13 +1982,22 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"expireTime\x12\x1d\n" +
 	"\n" +
 	"node_bound\x18\x06 \x01(\bR\tnodeBound\x12\x1b\n" +
-	"\tis_folder\x18\a \x01(\bR\bisFolder\"[\n" +
+	"\tis_folder\x18\a \x01(\bR\bisFolder\"\x7f\n" +
 	"\x19KeyValueServiceGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"r\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\"\n" +
+	"\flinearizable\x18\x03 \x01(\bR\flinearizable\"\x85\x01\n" +
+	"\x1dKeyValueServiceGetManyRequest\x12\x12\n" +
+	"\x04keys\x18\x01 \x03(\tR\x04keys\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\"\n" +
+	"\flinearizable\x18\x03 \x01(\bR\flinearizable\"z\n" +
+	"\x1eKeyValueServiceGetManyResponse\x12*\n" +
+	"\aentries\x18\x01 \x03(\v2\x10.gossip.v1.EntryR\aentries\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x9b\x01\n" +
 	"\x1aKeyValueServiceGetResponse\x12&\n" +
 	"\x05entry\x18\x01 \x01(\v2\x10.gossip.v1.EntryR\x05entry\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x86\x02\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12'\n" +
+	"\x0fis_linearizable\x18\x03 \x01(\bR\x0eisLinearizable\"\x86\x02\n" +
 	"\x19KeyValueServicePutRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12,\n" +
@@ -1908,11 +2073,12 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x14\n" +
-	"\x05found\x18\x03 \x03(\bR\x05found\"g\n" +
+	"\x05found\x18\x03 \x03(\bR\x05found\"}\n" +
 	"\tCondition\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\"\n" +
 	"\x03dot\x18\x02 \x01(\v2\x0e.gossip.v1.DotH\x00R\x03dot\x12\x18\n" +
-	"\x06absent\x18\x03 \x01(\bH\x00R\x06absentB\n" +
+	"\x06absent\x18\x03 \x01(\bH\x00R\x06absent\x12\x14\n" +
+	"\x04hold\x18\x04 \x01(\x04H\x00R\x04holdB\n" +
 	"\n" +
 	"\bexpected\"\xcf\x01\n" +
 	"\bApplyPut\x12\x10\n" +
@@ -1980,9 +2146,10 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x1aKEY_VALUE_EVENT_KIND_SHOWN\x10\x06\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_EXPIRED\x10\a\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_DELETED\x10\b\x12\x1d\n" +
-	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\xc6\x06\n" +
+	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\xb0\a\n" +
 	"\x0fKeyValueService\x12\\\n" +
-	"\x03Get\x12$.gossip.v1.KeyValueServiceGetRequest\x1a%.gossip.v1.KeyValueServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12^\n" +
+	"\x03Get\x12$.gossip.v1.KeyValueServiceGetRequest\x1a%.gossip.v1.KeyValueServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12h\n" +
+	"\aGetMany\x12(.gossip.v1.KeyValueServiceGetManyRequest\x1a).gossip.v1.KeyValueServiceGetManyResponse\"\b\xf2\xe6&\x04\b\x17\x10\x01\x12^\n" +
 	"\x03Put\x12$.gossip.v1.KeyValueServicePutRequest\x1a%.gossip.v1.KeyValueServicePutResponse\"\n" +
 	"\xf2\xe6&\x06\b\x05\x10\x04\x18\x01\x12e\n" +
 	"\x06Delete\x12'.gossip.v1.KeyValueServiceDeleteRequest\x1a(.gossip.v1.KeyValueServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12_\n" +
@@ -2010,115 +2177,122 @@ func file_gossip_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 23)
+var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
 var file_gossip_v1_kv_proto_goTypes = []any{
 	(KeyValueEventKind)(0),                    // 0: gossip.v1.KeyValueEventKind
 	(*Entry)(nil),                             // 1: gossip.v1.Entry
 	(*KeyValueServiceGetRequest)(nil),         // 2: gossip.v1.KeyValueServiceGetRequest
-	(*KeyValueServiceGetResponse)(nil),        // 3: gossip.v1.KeyValueServiceGetResponse
-	(*KeyValueServicePutRequest)(nil),         // 4: gossip.v1.KeyValueServicePutRequest
-	(*KeyValueServicePutResponse)(nil),        // 5: gossip.v1.KeyValueServicePutResponse
-	(*KeyValueServiceDeleteRequest)(nil),      // 6: gossip.v1.KeyValueServiceDeleteRequest
-	(*KeyValueServiceDeleteResponse)(nil),     // 7: gossip.v1.KeyValueServiceDeleteResponse
-	(*KeyValueServiceListRequest)(nil),        // 8: gossip.v1.KeyValueServiceListRequest
-	(*KeyValueServiceListResponse)(nil),       // 9: gossip.v1.KeyValueServiceListResponse
-	(*PutManyEntry)(nil),                      // 10: gossip.v1.PutManyEntry
-	(*KeyValueServicePutManyRequest)(nil),     // 11: gossip.v1.KeyValueServicePutManyRequest
-	(*KeyValueServicePutManyResponse)(nil),    // 12: gossip.v1.KeyValueServicePutManyResponse
-	(*DeleteManyEntry)(nil),                   // 13: gossip.v1.DeleteManyEntry
-	(*KeyValueServiceDeleteManyRequest)(nil),  // 14: gossip.v1.KeyValueServiceDeleteManyRequest
-	(*KeyValueServiceDeleteManyResponse)(nil), // 15: gossip.v1.KeyValueServiceDeleteManyResponse
-	(*Condition)(nil),                         // 16: gossip.v1.Condition
-	(*ApplyPut)(nil),                          // 17: gossip.v1.ApplyPut
-	(*KeyValueServiceApplyRequest)(nil),       // 18: gossip.v1.KeyValueServiceApplyRequest
-	(*Conflict)(nil),                          // 19: gossip.v1.Conflict
-	(*KeyValueServiceApplyResponse)(nil),      // 20: gossip.v1.KeyValueServiceApplyResponse
-	(*KeyValueServiceWatchRequest)(nil),       // 21: gossip.v1.KeyValueServiceWatchRequest
-	(*KeyValueServiceWatchResponse)(nil),      // 22: gossip.v1.KeyValueServiceWatchResponse
-	nil,                                       // 23: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
-	(*Value)(nil),                             // 24: gossip.v1.Value
-	(*Dot)(nil),                               // 25: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),             // 26: google.protobuf.Timestamp
-	(*Session)(nil),                           // 27: gossip.v1.Session
-	(Durability)(0),                           // 28: gossip.v1.Durability
-	(*durationpb.Duration)(nil),               // 29: google.protobuf.Duration
-	(*SyncState)(nil),                         // 30: gossip.v1.SyncState
+	(*KeyValueServiceGetManyRequest)(nil),     // 3: gossip.v1.KeyValueServiceGetManyRequest
+	(*KeyValueServiceGetManyResponse)(nil),    // 4: gossip.v1.KeyValueServiceGetManyResponse
+	(*KeyValueServiceGetResponse)(nil),        // 5: gossip.v1.KeyValueServiceGetResponse
+	(*KeyValueServicePutRequest)(nil),         // 6: gossip.v1.KeyValueServicePutRequest
+	(*KeyValueServicePutResponse)(nil),        // 7: gossip.v1.KeyValueServicePutResponse
+	(*KeyValueServiceDeleteRequest)(nil),      // 8: gossip.v1.KeyValueServiceDeleteRequest
+	(*KeyValueServiceDeleteResponse)(nil),     // 9: gossip.v1.KeyValueServiceDeleteResponse
+	(*KeyValueServiceListRequest)(nil),        // 10: gossip.v1.KeyValueServiceListRequest
+	(*KeyValueServiceListResponse)(nil),       // 11: gossip.v1.KeyValueServiceListResponse
+	(*PutManyEntry)(nil),                      // 12: gossip.v1.PutManyEntry
+	(*KeyValueServicePutManyRequest)(nil),     // 13: gossip.v1.KeyValueServicePutManyRequest
+	(*KeyValueServicePutManyResponse)(nil),    // 14: gossip.v1.KeyValueServicePutManyResponse
+	(*DeleteManyEntry)(nil),                   // 15: gossip.v1.DeleteManyEntry
+	(*KeyValueServiceDeleteManyRequest)(nil),  // 16: gossip.v1.KeyValueServiceDeleteManyRequest
+	(*KeyValueServiceDeleteManyResponse)(nil), // 17: gossip.v1.KeyValueServiceDeleteManyResponse
+	(*Condition)(nil),                         // 18: gossip.v1.Condition
+	(*ApplyPut)(nil),                          // 19: gossip.v1.ApplyPut
+	(*KeyValueServiceApplyRequest)(nil),       // 20: gossip.v1.KeyValueServiceApplyRequest
+	(*Conflict)(nil),                          // 21: gossip.v1.Conflict
+	(*KeyValueServiceApplyResponse)(nil),      // 22: gossip.v1.KeyValueServiceApplyResponse
+	(*KeyValueServiceWatchRequest)(nil),       // 23: gossip.v1.KeyValueServiceWatchRequest
+	(*KeyValueServiceWatchResponse)(nil),      // 24: gossip.v1.KeyValueServiceWatchResponse
+	nil,                                       // 25: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	(*Value)(nil),                             // 26: gossip.v1.Value
+	(*Dot)(nil),                               // 27: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),             // 28: google.protobuf.Timestamp
+	(*Session)(nil),                           // 29: gossip.v1.Session
+	(Durability)(0),                           // 30: gossip.v1.Durability
+	(*durationpb.Duration)(nil),               // 31: google.protobuf.Duration
+	(*SyncState)(nil),                         // 32: gossip.v1.SyncState
 }
 var file_gossip_v1_kv_proto_depIdxs = []int32{
-	24, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
-	25, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
-	26, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
-	27, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
-	1,  // 4: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
-	27, // 5: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
-	24, // 6: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
-	27, // 7: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
-	28, // 8: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
-	29, // 9: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
-	27, // 10: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
-	28, // 11: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
-	26, // 12: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
-	27, // 13: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	28, // 14: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	27, // 15: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	28, // 16: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	27, // 17: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 18: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
-	24, // 19: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
-	29, // 20: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
-	10, // 21: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
-	27, // 22: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
-	28, // 23: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
-	27, // 24: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
-	28, // 25: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
-	13, // 26: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
-	27, // 27: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
-	28, // 28: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
-	27, // 29: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
-	28, // 30: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
-	25, // 31: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
-	24, // 32: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
-	29, // 33: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
-	26, // 34: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
-	16, // 35: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
-	17, // 36: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
-	27, // 37: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
-	28, // 38: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
-	1,  // 39: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
-	27, // 40: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
-	28, // 41: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
-	23, // 42: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
-	19, // 43: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
-	27, // 44: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 45: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
-	1,  // 46: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
-	24, // 47: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
-	25, // 48: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	26, // 49: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	30, // 50: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	22, // 51: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
-	25, // 52: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
-	2,  // 53: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	4,  // 54: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	6,  // 55: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	8,  // 56: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	11, // 57: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	14, // 58: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
-	18, // 59: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
-	21, // 60: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	3,  // 61: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	5,  // 62: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	7,  // 63: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	9,  // 64: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	12, // 65: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	15, // 66: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
-	20, // 67: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
-	22, // 68: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	61, // [61:69] is the sub-list for method output_type
-	53, // [53:61] is the sub-list for method input_type
-	53, // [53:53] is the sub-list for extension type_name
-	53, // [53:53] is the sub-list for extension extendee
-	0,  // [0:53] is the sub-list for field type_name
+	26, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
+	27, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
+	28, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
+	29, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
+	29, // 4: gossip.v1.KeyValueServiceGetManyRequest.session:type_name -> gossip.v1.Session
+	1,  // 5: gossip.v1.KeyValueServiceGetManyResponse.entries:type_name -> gossip.v1.Entry
+	29, // 6: gossip.v1.KeyValueServiceGetManyResponse.session:type_name -> gossip.v1.Session
+	1,  // 7: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
+	29, // 8: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
+	26, // 9: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
+	29, // 10: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
+	30, // 11: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
+	31, // 12: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
+	29, // 13: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
+	30, // 14: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
+	28, // 15: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
+	29, // 16: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	30, // 17: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	29, // 18: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	30, // 19: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	29, // 20: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 21: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
+	26, // 22: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
+	31, // 23: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
+	12, // 24: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
+	29, // 25: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
+	30, // 26: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
+	29, // 27: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
+	30, // 28: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
+	15, // 29: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
+	29, // 30: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
+	30, // 31: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
+	29, // 32: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
+	30, // 33: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
+	27, // 34: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
+	26, // 35: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
+	31, // 36: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
+	28, // 37: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
+	18, // 38: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
+	19, // 39: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
+	29, // 40: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
+	30, // 41: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
+	1,  // 42: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
+	29, // 43: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
+	30, // 44: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
+	25, // 45: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	21, // 46: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
+	29, // 47: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 48: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
+	1,  // 49: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
+	26, // 50: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
+	27, // 51: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	28, // 52: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	32, // 53: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	24, // 54: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	27, // 55: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
+	2,  // 56: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	3,  // 57: gossip.v1.KeyValueService.GetMany:input_type -> gossip.v1.KeyValueServiceGetManyRequest
+	6,  // 58: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	8,  // 59: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	10, // 60: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	13, // 61: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	16, // 62: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
+	20, // 63: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
+	23, // 64: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	5,  // 65: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	4,  // 66: gossip.v1.KeyValueService.GetMany:output_type -> gossip.v1.KeyValueServiceGetManyResponse
+	7,  // 67: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	9,  // 68: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	11, // 69: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	14, // 70: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	17, // 71: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
+	22, // 72: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
+	24, // 73: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	65, // [65:74] is the sub-list for method output_type
+	56, // [56:65] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }
@@ -2127,9 +2301,10 @@ func file_gossip_v1_kv_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
-	file_gossip_v1_kv_proto_msgTypes[15].OneofWrappers = []any{
+	file_gossip_v1_kv_proto_msgTypes[17].OneofWrappers = []any{
 		(*Condition_Dot)(nil),
 		(*Condition_Absent)(nil),
+		(*Condition_Hold)(nil),
 	}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
@@ -2137,7 +2312,7 @@ func file_gossip_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_kv_proto_rawDesc), len(file_gossip_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   23,
+			NumMessages:   25,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	KeyValueService_Get_FullMethodName        = "/gossip.v1.KeyValueService/Get"
+	KeyValueService_GetMany_FullMethodName    = "/gossip.v1.KeyValueService/GetMany"
 	KeyValueService_Put_FullMethodName        = "/gossip.v1.KeyValueService/Put"
 	KeyValueService_Delete_FullMethodName     = "/gossip.v1.KeyValueService/Delete"
 	KeyValueService_List_FullMethodName       = "/gossip.v1.KeyValueService/List"
@@ -46,6 +47,8 @@ type KeyValueServiceClient interface {
 	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
 	// in the ErrorInfo metadata is the delete's session token, as base64url.
 	Get(ctx context.Context, in *KeyValueServiceGetRequest, opts ...grpc.CallOption) (*KeyValueServiceGetResponse, error)
+	// Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all.
+	GetMany(ctx context.Context, in *KeyValueServiceGetManyRequest, opts ...grpc.CallOption) (*KeyValueServiceGetManyResponse, error)
 	// Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 	//
 	// Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
@@ -105,6 +108,16 @@ func (c *keyValueServiceClient) Get(ctx context.Context, in *KeyValueServiceGetR
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(KeyValueServiceGetResponse)
 	err := c.cc.Invoke(ctx, KeyValueService_Get_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *keyValueServiceClient) GetMany(ctx context.Context, in *KeyValueServiceGetManyRequest, opts ...grpc.CallOption) (*KeyValueServiceGetManyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(KeyValueServiceGetManyResponse)
+	err := c.cc.Invoke(ctx, KeyValueService_GetMany_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -210,6 +223,8 @@ type KeyValueServiceServer interface {
 	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
 	// in the ErrorInfo metadata is the delete's session token, as base64url.
 	Get(context.Context, *KeyValueServiceGetRequest) (*KeyValueServiceGetResponse, error)
+	// Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all.
+	GetMany(context.Context, *KeyValueServiceGetManyRequest) (*KeyValueServiceGetManyResponse, error)
 	// Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 	//
 	// Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
@@ -268,6 +283,9 @@ type UnimplementedKeyValueServiceServer struct{}
 func (UnimplementedKeyValueServiceServer) Get(context.Context, *KeyValueServiceGetRequest) (*KeyValueServiceGetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
 }
+func (UnimplementedKeyValueServiceServer) GetMany(context.Context, *KeyValueServiceGetManyRequest) (*KeyValueServiceGetManyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method GetMany not implemented")
+}
 func (UnimplementedKeyValueServiceServer) Put(context.Context, *KeyValueServicePutRequest) (*KeyValueServicePutResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Put not implemented")
 }
@@ -324,6 +342,24 @@ func _KeyValueService_Get_Handler(srv interface{}, ctx context.Context, dec func
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(KeyValueServiceServer).Get(ctx, req.(*KeyValueServiceGetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _KeyValueService_GetMany_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(KeyValueServiceGetManyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeyValueServiceServer).GetMany(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KeyValueService_GetMany_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeyValueServiceServer).GetMany(ctx, req.(*KeyValueServiceGetManyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -446,6 +482,10 @@ var KeyValueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Get",
 			Handler:    _KeyValueService_Get_Handler,
+		},
+		{
+			MethodName: "GetMany",
+			Handler:    _KeyValueService_GetMany_Handler,
 		},
 		{
 			MethodName: "Put",

@@ -142,6 +142,12 @@ class _RightEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumType
     """Permission to respond to the query `name`."""
     RIGHT_CHECK_AND_WRITE: _Right.ValueType  # 20
     """Read access to the keys of all `conditions`, and write access to those of all `puts` and `deletes`."""
+    RIGHT_HOLD_LOCK: _Right.ValueType  # 21
+    """Write access to the key that has the lock's `name`."""
+    RIGHT_READ_LOCK: _Right.ValueType  # 22
+    """Read access to the key that has the lock's `name`."""
+    RIGHT_READ_KEYS: _Right.ValueType  # 23
+    """Read access to all `keys`."""
 
 class Right(_Right, metaclass=_RightEnumTypeWrapper):
     """The permission that a method requires. A node's access file grants roles and prefixes to clients."""
@@ -176,6 +182,12 @@ RIGHT_RESPOND: Right.ValueType  # 13
 """Permission to respond to the query `name`."""
 RIGHT_CHECK_AND_WRITE: Right.ValueType  # 20
 """Read access to the keys of all `conditions`, and write access to those of all `puts` and `deletes`."""
+RIGHT_HOLD_LOCK: Right.ValueType  # 21
+"""Write access to the key that has the lock's `name`."""
+RIGHT_READ_LOCK: Right.ValueType  # 22
+"""Read access to the key that has the lock's `name`."""
+RIGHT_READ_KEYS: Right.ValueType  # 23
+"""Read access to all `keys`."""
 global___Right = Right
 
 class _Retry:

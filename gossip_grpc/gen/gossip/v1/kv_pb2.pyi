@@ -141,8 +141,13 @@ class KeyValueServiceGetRequest(google.protobuf.message.Message):
 
     KEY_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    LINEARIZABLE_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
+    linearizable: builtins.bool
+    """Whether a majority of the site's voters confirms that the response reflects every conditional write that was
+    acknowledged before this call. It then fails as Apply does. Default: a local read.
+    """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The response reflects at least the writes that this session has seen. The node waits for them until shortly before
@@ -155,11 +160,70 @@ class KeyValueServiceGetRequest(google.protobuf.message.Message):
         *,
         key: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        linearizable: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key", "linearizable", b"linearizable", "session", b"session"]) -> None: ...
 
 global___KeyValueServiceGetRequest = KeyValueServiceGetRequest
+
+@typing.final
+class KeyValueServiceGetManyRequest(google.protobuf.message.Message):
+    """Request of GetMany."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEYS_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    LINEARIZABLE_FIELD_NUMBER: builtins.int
+    linearizable: builtins.bool
+    """As in Get."""
+    @property
+    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+        """The keys: 1 to 100. Their values may have 3 MiB in all."""
+
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """As in Get."""
+
+    def __init__(
+        self,
+        *,
+        keys: collections.abc.Iterable[builtins.str] | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        linearizable: builtins.bool = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["keys", b"keys", "linearizable", b"linearizable", "session", b"session"]) -> None: ...
+
+global___KeyValueServiceGetManyRequest = KeyValueServiceGetManyRequest
+
+@typing.final
+class KeyValueServiceGetManyResponse(google.protobuf.message.Message):
+    """Response of GetMany."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    @property
+    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Entry]:
+        """The entries of the keys that have a value, in the order of the request."""
+
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of the writes that this response reflects."""
+
+    def __init__(
+        self,
+        *,
+        entries: collections.abc.Iterable[global___Entry] | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["entries", b"entries", "session", b"session"]) -> None: ...
+
+global___KeyValueServiceGetManyResponse = KeyValueServiceGetManyResponse
 
 @typing.final
 class KeyValueServiceGetResponse(google.protobuf.message.Message):
@@ -169,6 +233,9 @@ class KeyValueServiceGetResponse(google.protobuf.message.Message):
 
     ENTRY_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    IS_LINEARIZABLE_FIELD_NUMBER: builtins.int
+    is_linearizable: builtins.bool
+    """Confirms `linearizable`, which a node of the last release ignores."""
     @property
     def entry(self) -> global___Entry:
         """The requested entry. Always set."""
@@ -182,9 +249,10 @@ class KeyValueServiceGetResponse(google.protobuf.message.Message):
         *,
         entry: global___Entry | None = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        is_linearizable: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["entry", b"entry", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["entry", b"entry", "is_linearizable", b"is_linearizable", "session", b"session"]) -> None: ...
 
 global___KeyValueServiceGetResponse = KeyValueServiceGetResponse
 
@@ -602,10 +670,15 @@ class Condition(google.protobuf.message.Message):
     KEY_FIELD_NUMBER: builtins.int
     DOT_FIELD_NUMBER: builtins.int
     ABSENT_FIELD_NUMBER: builtins.int
+    HOLD_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
     absent: builtins.bool
     """The key has no value, so that Get would fail. Must be true."""
+    hold: builtins.int
+    """`key` is the name of a lock, whose hold has this token. Otherwise the call fails with ABORTED, reason LOCK_LOST,
+    also with `return_conflict`.
+    """
     @property
     def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
         """The key's value comes from this write: the `dot` of the Entry that the caller has read."""
@@ -616,10 +689,11 @@ class Condition(google.protobuf.message.Message):
         key: builtins.str = ...,
         dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
         absent: builtins.bool = ...,
+        hold: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "key", b"key"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["expected", b"expected"]) -> typing.Literal["dot", "absent"] | None: ...
+    def HasField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "hold", b"hold"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "hold", b"hold", "key", b"key"]) -> None: ...
+    def WhichOneof(self, oneof_group: typing.Literal["expected", b"expected"]) -> typing.Literal["dot", "absent", "hold"] | None: ...
 
 global___Condition = Condition
 

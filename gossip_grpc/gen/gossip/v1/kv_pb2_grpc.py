@@ -48,6 +48,11 @@ class KeyValueServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetResponse.FromString,
                 _registered_method=True)
+        self.GetMany = channel.unary_unary(
+                '/gossip.v1.KeyValueService/GetMany',
+                request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetManyRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetManyResponse.FromString,
+                _registered_method=True)
         self.Put = channel.unary_unary(
                 '/gossip.v1.KeyValueService/Put',
                 request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServicePutRequest.SerializeToString,
@@ -100,6 +105,13 @@ class KeyValueServiceServicer(object):
     def Get(self, request, context):
         """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
         in the ErrorInfo metadata is the delete's session token, as base64url.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def GetMany(self, request, context):
+        """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -193,6 +205,11 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
                     request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetResponse.SerializeToString,
             ),
+            'GetMany': grpc.unary_unary_rpc_method_handler(
+                    servicer.GetMany,
+                    request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetManyRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetManyResponse.SerializeToString,
+            ),
             'Put': grpc.unary_unary_rpc_method_handler(
                     servicer.Put,
                     request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServicePutRequest.FromString,
@@ -265,6 +282,33 @@ class KeyValueService(object):
             '/gossip.v1.KeyValueService/Get',
             gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetRequest.SerializeToString,
             gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def GetMany(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.KeyValueService/GetMany',
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetManyRequest.SerializeToString,
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceGetManyResponse.FromString,
             options,
             channel_credentials,
             insecure,

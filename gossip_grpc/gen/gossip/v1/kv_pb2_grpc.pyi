@@ -38,6 +38,12 @@ class KeyValueServiceStub:
     in the ErrorInfo metadata is the delete's session token, as base64url.
     """
 
+    GetMany: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyRequest,
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse,
+    ]
+    """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
+
     Put: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutRequest,
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutResponse,
@@ -137,6 +143,12 @@ class KeyValueServiceAsyncStub:
     """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
     in the ErrorInfo metadata is the delete's session token, as base64url.
     """
+
+    GetMany: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyRequest,
+        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse,
+    ]
+    """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
 
     Put: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutRequest,
@@ -239,6 +251,14 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
         in the ErrorInfo metadata is the delete's session token, as base64url.
         """
+
+    @abc.abstractmethod
+    def GetMany(
+        self,
+        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse]]:
+        """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
 
     @abc.abstractmethod
     def Put(

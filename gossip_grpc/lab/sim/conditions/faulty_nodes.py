@@ -25,7 +25,12 @@ class FaultGenerator(ScheduleBuilder):
         guarded = f"update-if {node} {' '.join(rng.sample(['job', 'result'], 2))}"
         freed = f"{rng.choice(['create', 'remove'])} {node} {rng.choice(['job', 'result'])}"
         brief = f"{rng.choice(['create', 'update'])} {node} {BRIEF_PREFIX}"
-        return rng.choices([super().pick_call(node), transfer, guarded, freed, brief], [7, 7, 2, 3, 1])[0]
+        hold = f"lock {node} {self.find_site_prefix(node)}leader {rng.choice([200, 200, 1500, 5000])}ms"
+        return rng.choices([super().pick_call(node), transfer, guarded, freed, brief, hold], [7, 7, 2, 3, 1, 2])[0]
+
+    def find_site_prefix(self, node: str) -> str:  # noqa: ARG002  only with several sites
+        """Return the prefix of the keys that a node's site decides."""
+        return ""
 
     def add_partition(self) -> None:
         """A minority is partitioned, in one or both directions."""
@@ -332,8 +337,14 @@ class SitesGenerator(FaultGenerator):
     def pick_call(self, node: str) -> str:
         """Return a random call on the keys of a node's site, or now and then on those of the other one."""
         site = "shop" if (int(node[1:]) > 3) != (self.rng.random() < 0.2) else "office"
-        verb, _, *keys = super().pick_call(node).split()
+        verb, _, *keys = (line := super().pick_call(node)).split()
+        if verb == "lock":
+            return line
         return " ".join([verb, node, *(f"{site}/{key}" for key in keys)])
+
+    def find_site_prefix(self, node: str) -> str:
+        """Return the prefix of the keys that a node's site decides."""
+        return "shop/" if int(node[1:]) > 3 else "office/"
 
     def add(self, line: str, after: int = 0) -> None:
         """A node that loses its whole site loses the other one too, or `deaths` would report its monitors' verdict."""

@@ -124,10 +124,10 @@ class _OutageGenerator(FaultGenerator):
         for node in replaced:
             self.restart_node(node, survivors, 100)
         self.add_calls(6, 0, 9000, survivors + replaced)
-        self.now += 16_000
+        self.now += 76_000  # until no lock is held that only the lost disks know of
         if len(survivors) > 1 and rng.random() < 0.6:
             self.cut_off(survivors.pop())
-            self.now += 12_000
+            self.now += 72_000
         called = rng.choice(survivors + replaced)
         self.add_calls(6, -100, 1000, survivors + replaced)
         if rng.random() < 0.5:
@@ -135,7 +135,7 @@ class _OutageGenerator(FaultGenerator):
             self.now += rng.randint(0, 6 * self.latency + 60)
             self.add(f"crash {(victim := rng.choice([called, *survivors]))} disk")
             self.add(f"restart {victim}", 100)
-            self.now += 16_000
+            self.now += 76_000
         self.add(f"forget-absent {called}")
         self.require_progress(called, 12_000)
         self.correct_dns()

@@ -1,4 +1,4 @@
-"""Explains a lost majority, in the same words for `status`, `health`, the log and the callers of `has_turn`."""
+"""Explains a lost majority, in the same words for `status`, `health` and the log."""
 
 from __future__ import annotations
 

@@ -8,15 +8,16 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import islice
 from typing import Any
 
 from gossip_grpc.common.session_tokens import MAX_ENTRIES
+from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
-from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS
+from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS, RESERVED_PREFIX, is_internal_key
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, Value
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError, NotFoundError, ProtocolError
@@ -26,12 +27,13 @@ from gossip_grpc.gen.gossip.v1 import (
     event_pb2_grpc,
     kv_pb2,
     kv_pb2_grpc,
+    peer_pb2,
     set_pb2,
     set_pb2_grpc,
 )
-from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.peers.protocol import check_size
 from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
+from gossip_grpc.node.server.conditions.messages import check_read_keys, encode_entries
 from gossip_grpc.node.server.entry_pages import read_entry_page
 from gossip_grpc.node.server.history.recorder import HistoryRecorder
 from gossip_grpc.node.server.methods import client_of
@@ -65,12 +67,43 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         node.memory.add_part("listings", lambda: self._encoded_keys.memory_bytes)
 
     async def Get(self, request: kv_pb2.KeyValueServiceGetRequest, context: Any) -> kv_pb2.KeyValueServiceGetResponse:
+        if request.linearizable:
+            return await self._get_linearizable(request, context)
         await self._node.sessions.wait_for_session(request, context)
         record, response = self.read_record(request.key, self._node.driver.now()), kv_pb2.KeyValueServiceGetResponse()
         entry, session = common.fill_entry(response.entry, record), response.session
         session.clock = record.clock
         session.dots.append(entry.dot)
         return response
+
+    async def _get_linearizable(
+        self, request: kv_pb2.KeyValueServiceGetRequest, context: Any
+    ) -> kv_pb2.KeyValueServiceGetResponse:
+        self._check_client_key(request.key)
+        found = await self._read_at_deciding_member([request.key], request.session, context)
+        if not found.entries:
+            raise NotFoundError(f"there is no value for {request.key!r}", metadata={"is_linearizable": "true"})
+        return kv_pb2.KeyValueServiceGetResponse(entry=found.entries[0], session=found.session, is_linearizable=True)
+
+    async def GetMany(
+        self, request: kv_pb2.KeyValueServiceGetManyRequest, context: Any
+    ) -> kv_pb2.KeyValueServiceGetManyResponse:
+        node = self._node
+        keys = check_read_keys(request.keys, node.limits)
+        if request.linearizable:
+            return await self._read_at_deciding_member(keys, request.session, context)
+        await node.sessions.wait_for_session(request, context)
+        store, now = node.engine.store, node.driver.now()
+        entries = encode_entries([record for key in keys if (record := store.registers.read(key, now)) is not None])
+        session = common.encode_read_session(find_last_writes(store, keys))
+        return kv_pb2.KeyValueServiceGetManyResponse(entries=entries, session=session)
+
+    async def _read_at_deciding_member(
+        self, keys: Sequence[str], session: common_pb2.Session, context: Any
+    ) -> kv_pb2.KeyValueServiceGetManyResponse:
+        call = peer_pb2.DecideRequest(request=kv_pb2.KeyValueServiceApplyRequest(session=session), reads=keys)
+        decided = await self.conditional_writes.decide(call, context)
+        return kv_pb2.KeyValueServiceGetManyResponse(entries=decided.entries, session=decided.response.session)
 
     def read_record(self, key: str, now: float) -> Record:
         """Return the visible record of a key.
@@ -80,7 +113,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         """
         store = self._node.engine.store
         record = store.registers.read(key, now)
-        if record is None or key.startswith(instances.PREFIX):  # a stored key of a client is valid
+        if record is None or key.startswith(RESERVED_PREFIX):  # a stored key of a client is valid
             self._check_client_key(key)
         if record is None:
             deleted = store.get(Kind.REGISTER, key)
@@ -221,7 +254,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
 
     def _check_client_key(self, key: str, field: str = "key") -> None:
         """Reject a key that no client can have written, such as that of a service instance."""
-        self._node.limits.check_key(key, field, held=not key.startswith(instances.PREFIX))
+        self._node.limits.check_key(key, field, held=not is_internal_key(key))
 
 
 def _cover_earlier_writes(session: common_pb2.Session) -> None:

@@ -24,6 +24,8 @@ STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.MEMBER_UNREACHABLE: grpc.StatusCode.UNAVAILABLE,
     Reason.JOIN_FAILED: grpc.StatusCode.FAILED_PRECONDITION,
     Reason.CONDITION_FAILED: grpc.StatusCode.ABORTED,
+    Reason.LOCK_HELD: grpc.StatusCode.ABORTED,
+    Reason.LOCK_LOST: grpc.StatusCode.ABORTED,
     Reason.OUTCOME_UNKNOWN: grpc.StatusCode.UNKNOWN,
     Reason.NO_MAJORITY: grpc.StatusCode.UNAVAILABLE,
     Reason.NO_VOTERS: grpc.StatusCode.FAILED_PRECONDITION,
