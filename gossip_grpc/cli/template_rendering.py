@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable
 from pathlib import Path
+from typing import Any
 
 from jinja2 import Environment, FunctionLoader, StrictUndefined, TemplateSyntaxError, Undefined
 from jinja2.loaders import split_template_path
@@ -66,6 +67,22 @@ def _json_default(value: object) -> None:
         raise TypeError(f"{value} is not text, a number or a list")
 
 
+class _Environment(Environment):
+    """Explains the errors with which Jinja and Python refuse deep nesting, also in an included file."""
+
+    def compile(
+        self, source: Any, name: str | None = None, filename: str | None = None, *more: Any, **options: Any
+    ) -> Any:
+        try:
+            return super().compile(source, name, filename, *more, **options)
+        except (RecursionError, SyntaxError, MemoryError) as error:  # the last is an overflow of Python's parser
+            if isinstance(error, SyntaxError) and not error.msg.startswith("too many"):
+                raise TemplateError(f"{filename} cannot be compiled: {error.msg}") from None
+            raise TemplateError(
+                f"{filename} is nested too deeply; move inner blocks into macros, and split long expressions"
+            ) from None
+
+
 def compile_template(path: Path, functions: Iterable[Callable[..., object]]) -> Callable[[], str]:
     """Compile the template. Data from the cluster is only ever inserted as text, never evaluated."""
 
@@ -78,7 +95,7 @@ def compile_template(path: Path, functions: Iterable[Callable[..., object]]) -> 
             warn(f"{path} is empty, so the output is empty too")
         return text, str(file), lambda: file.is_file() and file.stat().st_mtime == changed
 
-    environment = Environment(  # noqa: S701 - the output is not HTML
+    environment = _Environment(
         loader=FunctionLoader(load),
         undefined=StrictUndefined,
         finalize=lambda value: "" if value is None else value,
@@ -92,7 +109,7 @@ def compile_template(path: Path, functions: Iterable[Callable[..., object]]) -> 
     environment.policies["json.dumps_function"] = dump_json
     environment.filters.update(quote=quote, nginx=nginx, haproxy=haproxy)
     try:
-        return environment.get_template(path.name).render
+        template = environment.get_template(path.name)
     except TemplateSyntaxError as error:
         raise TemplateError(
             f"{path}, line {error.lineno}: {error.message}. Templates use Jinja syntax, "
@@ -100,3 +117,11 @@ def compile_template(path: Path, functions: Iterable[Callable[..., object]]) -> 
         ) from None
     except OSError:
         raise TemplateError(f"{path} is not a readable file") from None
+
+    def render() -> str:
+        try:
+            return template.render()
+        except RecursionError:
+            raise TemplateError("its includes or macros are nested too deeply; check that they end") from None
+
+    return render

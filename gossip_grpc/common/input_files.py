@@ -20,6 +20,9 @@ The largest value fits into a line even if fully escaped.
 _MAX_SIZE_TEXT = f"{MAX_FILE_BYTES >> 20} MiB"
 _ADVICE = "fix it or use another file"
 
+_DEEP_TOML_KEY = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){40}"""
+"""More dotted parts than any setting or host name has. tomllib needs quadratic time and memory for such a key."""
+
 
 def read_text(path: str | Path, errors: str = "strict") -> str:
     """Read a text file, and normalize its line endings.
@@ -81,10 +84,13 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
     """Parse TOML text. `path` is used in errors."""
     import tomllib  # noqa: PLC0415  a short command does not need it
 
+    too_deep = ConfigError(f"{path}: is nested too deeply for a table of settings; {_ADVICE}")
+    if re.search(_DEEP_TOML_KEY, text):
+        raise too_deep
     try:
         return tomllib.loads(text)
     except RecursionError:
-        raise ConfigError(f"{path}: is nested too deeply for a table of settings; {_ADVICE}") from None
+        raise too_deep from None
     except ValueError as error:  # includes TOMLDecodeError, and the error for too many digits
         problem, position = _split_position(str(error), text)
         is_escape = "\\" in problem or "hex value" in problem

@@ -188,6 +188,10 @@ async def test_a_template_and_what_it_includes_may_come_from_any_editor(node: No
     [
         ("{{ nothing }}", (), "'nothing' is undefined"),
         ("{% if %}", (), "line 1"),
+        pytest.param("{% for a in [1] %}" * 25 + "{% endfor %}" * 25, (), "is nested too deeply", id="loops"),
+        pytest.param("{% if a %}" * 120 + "{% endif %}" * 120, (), "is nested too deeply", id="conditions"),
+        pytest.param("{{ " + "(" * 5000 + "1" + ")" * 5000 + " }}", (), "is nested too deeply", id="brackets"),
+        ("{% macro m() %}{{ m() }}{% endmacro %}{{ m() }}", (), "macros are nested too deeply"),
         ("{{ key('motd') }}", (), "there is no key 'motd'; write it, or give a default: key('motd', \"...\")"),
         ("a{{ 'b' ~ key('motd') }}", (), "there is no key 'motd'"),
         ("{{ key('motd') | quote }}", (), "there is no key 'motd'"),

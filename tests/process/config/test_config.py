@@ -557,6 +557,8 @@ def test_an_invalid_value_is_not_also_reported_as_missing() -> None:
         ("number", ", line 1, column 7: is not valid TOML 1.0 ("),
         ("number = " + "1" * 5000, ": is not valid TOML 1.0 (Exceeds the limit"),
         ("number = " + "[" * 20000, ": is nested too deeply"),
+        ("a." * 100 + "a = 1", ": is nested too deeply"),
+        ("[" + '\'a\' . "b\\"".' * 100 + "a]", ": is nested too deeply"),
     ],
 )
 def test_a_file_that_is_not_toml_is_rejected_with_line_and_column(tmp_path: Path, text: str, said: str) -> None:
