@@ -30,6 +30,7 @@ from typing import cast
 from gossip_grpc.core.crdt.failover_grace import FailoverGrace, is_instance, key_at_node
 from gossip_grpc.core.model.changes import ChangeLog, UpdateCause
 from gossip_grpc.core.model.records import Kind, Lease, Origin, Record
+from gossip_grpc.core.model.sorted_keys import SortedKeys
 from gossip_grpc.core.model.timers import Timers
 from gossip_grpc.core.model.tombstones import Tombstones
 
@@ -77,6 +78,9 @@ class Leases:
         down: the IDs of members that are DEAD or have left.
         grace: the grace periods of service instances.
         on_instance_change: called with the key of an instance's lease that enters or leaves its slot. Must not write.
+        hidden_keys: the keys of the node-bound registers that are not SHOWN.
+        service_stamps: a reader's token for each service that it has cached, by the prefix of the service's keys. A
+            token is removed whenever the service's instances may have changed.
         shares_network: whether the private addresses in a node's instances mean the same as at this node.
         expired: the total number of leases that have expired or been abandoned.
         ended_count: the number of ENDED leases that are still in their slots.
@@ -100,6 +104,8 @@ class Leases:
         self.grace = FailoverGrace()
         self.on_instance_change: Callable[[str], None] = lambda _: None
         self.shares_network: Callable[[str], bool] = lambda _: True
+        self.hidden_keys = SortedKeys()
+        self.service_stamps: dict[str, object] = {}
         self.expired = 0
         self.ended_count = 0
         self.returned: dict[Origin, int] = {}
@@ -127,6 +133,7 @@ class Leases:
             if record.origin.node_id in self.down and is_instance(slot) and not self._has_moved(record):
                 self.grace.on_late_arrival(record, now)
         state = self._states[slot] = _ENDED if ended else self._compute_state(record, now)
+        self._index_state(record, None, state)
         self._track_latest_expiry(record, now)
         if state is _ENDED:
             self.ended_count += 1
@@ -159,6 +166,7 @@ class Leases:
         """Remove a lease that has left its slot. Returns whether it was visible."""
         slot, node_id = record.slot, record.origin.node_id
         state = self._states.pop(slot)
+        self._index_state(record, state, None)
         self.ended_count -= state is _ENDED
         if lease_of(record).node_bound:
             del self._bound[node_id][slot]
@@ -184,6 +192,11 @@ class Leases:
         timer_end = self._timers.end_of(record)
         return lease.expires_at / 1000 - self.wall_offset <= now or (timer_end is not None and timer_end <= now)
 
+    def deadlines_of(self, record: Record) -> tuple[float, float]:
+        """Return the Unix time and the monotonic time before both of which a record with a TTL has not expired."""
+        timer_end = self._timers.end_of(record)
+        return lease_of(record).expires_at / 1000, float("inf") if timer_end is None else timer_end
+
     def has_bound(self, node_id: str) -> bool:
         """Whether any lease is bound to a node."""
         return node_id in self._bound
@@ -192,14 +205,13 @@ class Leases:
         """Whether a record is a visible node-bound value in its slot."""
         return self._bound.get(record.origin.node_id, {}).get(record.slot) is record and self.is_shown(record)
 
-    def hidden_registers(self, now: float) -> list[Record]:
+    def read_hidden(self, key: str, now: float) -> Record | None:
+        """Return the record of one of the `hidden_keys`, if it would reappear with its node."""
+        return None if self.has_expired(record := self._record_at(key), now) else record
+
+    def hidden_registers(self, now: float, prefix: str = "") -> list[Record]:
         """Return the node-bound registers that are invisible, and would reappear if their node returned."""
-        return [
-            record
-            for bound in self._bound.values()
-            for slot, record in bound.items()
-            if self._states[slot] is not _SHOWN and record.kind is Kind.REGISTER and not self.has_expired(record, now)
-        ]
+        return [record for key in self.hidden_keys.after(prefix) if (record := self.read_hidden(key, now)) is not None]
 
     def remember_dropped(self, record: Record, now: float) -> None:
         """Remember a record of this node that a full sync drops, if it is a live node-bound value."""
@@ -246,6 +258,7 @@ class Leases:
         """Set whether a member is DEAD or has left. `lately` starts the grace period: it was up until now."""
         if down == (node_id in self.down):
             return
+        self.service_stamps.clear()
         if down:
             self.down.add(node_id)
             if lately:
@@ -301,6 +314,7 @@ class Leases:
         if state is before:
             return
         self._states[record.slot] = state
+        self._index_state(record, before, state)
         if state is _ENDED:
             self.ended_count += 1
             self._tombstones.keep(record, now)
@@ -321,9 +335,20 @@ class Leases:
         before = self._states[record.slot]
         if before in (_SHOWN, _HIDDEN):
             self._states[record.slot] = _OVERDUE
+            self._index_state(record, before, _OVERDUE)
             self.expired += 1
             if before is _SHOWN:
                 self._on_visibility(record, UpdateCause.EXPIRED)
+
+    def _index_state(self, record: Record, before: LeaseState | None, state: LeaseState | None) -> None:
+        """Update `hidden_keys` and `service_stamps`. A lease has no state while it is not in its slot."""
+        if record.kind is not Kind.REGISTER or not record.content.node_bound:
+            return
+        if is_instance(key := record.slot):
+            self.service_stamps.pop("/".join(key.split("/")[:2]) + "/", None)
+        was_hidden, is_hidden = before not in (None, _SHOWN), state not in (None, _SHOWN)
+        if was_hidden != is_hidden:
+            (self.hidden_keys.add if is_hidden else self.hidden_keys.discard)(record.slot)
 
     def _compute_state(self, record: Record, now: float) -> LeaseState:
         if record.is_released:

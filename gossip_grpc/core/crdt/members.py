@@ -33,6 +33,7 @@ class MemberIndex:
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
         """Index an accusation, or report a new generation to the leases; see `RecordIndex` in store.py."""
         if cause.kind is Kind.MEMBER:
+            self._leases.service_stamps.clear()  # an instance has the zone and the network of its node
             old_origin, new_origin = (None if record is None else record.origin for record in (old, new))
             if new_origin != old_origin:
                 self._leases.on_generation_change(cause.slot, old_origin, new_origin, now)

@@ -56,13 +56,11 @@ class _SortedElements:
         else:
             self._raw.discard(element)
 
-    def after(self, last: SortKey | None) -> Iterator[SortKey]:
+    def after(self, last: SortKey | None) -> Iterator[Value]:
         kind, data = last or (-1, b"")
         if kind <= 0:
-            for text in self._texts.items(last=data.decode(errors="replace") if kind == 0 else None):
-                yield 0, text.encode()
-        for raw in self._raw.items(last=data if kind > 0 else None):
-            yield 1, raw
+            yield from self._texts.items(last=data.decode(errors="replace") if kind == 0 else None)
+        yield from self._raw.items(last=data if kind > 0 else None)
 
 
 def element_from_sort_key(sort_key: SortKey) -> Value:
@@ -87,6 +85,7 @@ class ORSets:
         self._hidden: dict[tuple[str, Value], dict[Origin, None]] = {}  # additions that may become visible again
         self._sets: dict[str, dict[Value, tuple[Origin, ...]]] = {}
         self._orders: dict[str, _SortedElements] = {}  # only for large sets
+        self._deadlines: dict[str, tuple[float, float]] = {}  # of sets with TTLs: at or before their first expiry
 
     def elements(self, key: str) -> dict[Value, tuple[Origin, ...]]:
         """Return a set's elements, each with the origins of its visible additions. Do not modify the result."""
@@ -103,22 +102,50 @@ class ORSets:
 
     def contains(self, key: str, element: Value, now: float) -> bool:
         """Whether a set has an element. An expired element is absent even before watchers have been notified."""
-        return any(not self._leases.has_expired(record, now) for record in self.additions(key, element))
+        if self._may_have_expired(key, now):
+            return any(not self._leases.has_expired(record, now) for record in self.additions(key, element))
+        return element in self.elements(key)
 
     def size(self, key: str, now: float) -> int:
         """The number of elements that a set `contains`."""
         elements = self.elements(key)
-        if now < self._leases.deadline():
+        if now < self._leases.deadline() or not self._may_have_expired(key, now):
             return len(elements)
+        del self._deadlines[key]  # the element that has set it may be gone
+        for element in elements:
+            for record in self.additions(key, element):
+                self._lower_deadlines(record)
         return sum(self.contains(key, element, now) for element in elements)
+
+    def iter_elements(self, key: str, last: SortKey | None, now: float) -> Iterator[Value]:
+        """Iterate in order over the elements after `last` that a set `contains`. Do not modify the set meanwhile."""
+        ordered = self._ordered(key, last)
+        if self._may_have_expired(key, now):
+            return (element for element in ordered if self.contains(key, element, now))
+        return ordered
+
+    def list_additions(self, key: str, elements: Iterable[Value]) -> list[Record]:
+        """Return the visible additions of several elements."""
+        origins_of, records = self.elements(key).get, self._records
+        return [records[key, element, origin] for element in elements for origin in origins_of(element, ())]
 
     def sort_keys(self, key: str, last: SortKey | None = None) -> Iterator[SortKey]:
         """Iterate in order over the sort keys of a set's elements after `last`. Do not modify the set meanwhile."""
-        order = self._orders.get(key)
-        if order is not None:
-            return order.after(last)
-        keys = sorted(map(value_sort_key, self.elements(key)))
-        return (sort_key for sort_key in keys if last is None or sort_key > last)
+        return map(value_sort_key, self._ordered(key, last))
+
+    def _ordered(self, key: str, last: SortKey | None) -> Iterator[Value]:
+        return (self._orders.get(key) or _SortedElements(self.elements(key))).after(last)
+
+    def _may_have_expired(self, key: str, now: float) -> bool:
+        """Whether a set may have an expired element. The backlog of other keys' expiry does not matter."""
+        found = self._deadlines.get(key)
+        return found is not None and min(found[0] - self._leases.wall_offset, found[1]) <= now
+
+    def _lower_deadlines(self, addition: Record) -> None:
+        if (lease := addition.lease) is not None and lease.expires_at:
+            key, (wall, timer) = addition.slot[0], self._leases.deadlines_of(addition)
+            known = self._deadlines.get(key, (wall, timer))
+            self._deadlines[key] = min(known[0], wall), min(known[1], timer)
 
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
         """Update the set's elements and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
@@ -127,6 +154,8 @@ class ORSets:
         is_visible = new is not None and (self._leases.add_lease(new, now) if new.is_lease else not new.content[1])
         is_hidden = new is not None and not is_visible and new.is_lease and not new.is_released
         self._set_hidden(key, element, origin, is_hidden=is_hidden)
+        if new is not None and is_visible:
+            self._lower_deadlines(new)
         if was_visible != is_visible:
             self._set_visible(cause, UpdateCause.WRITTEN, is_visible=is_visible)
 
@@ -134,6 +163,8 @@ class ORSets:
         """Update the set and notify watchers when a leased addition is hidden or shown again without a new write."""
         is_visible = cause is UpdateCause.SHOWN
         self._set_hidden(*record.slot, is_hidden=not is_visible)
+        if is_visible:
+            self._lower_deadlines(record)
         self._set_visible(record, cause, is_visible=is_visible)
 
     def _set_visible(self, record: Record, cause: UpdateCause, *, is_visible: bool) -> None:
@@ -184,5 +215,6 @@ class ORSets:
                 del self._orders[key]
         if not elements:
             del self._sets[key]
+            self._deadlines.pop(key, None)
             self.keys.discard(key)
         return True

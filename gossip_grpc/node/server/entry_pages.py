@@ -82,9 +82,7 @@ def _collect_items(
     keys = store.registers.keys
     read: Callable[[str], Record | None] = partial(store.registers.read, now=now)
     if request.only_hidden:
-        hidden = {record.slot: record for record in store.leases.hidden_registers(now)}
-        keys, read = SortedKeys(), hidden.get
-        keys.update(hidden)
+        keys, read = store.leases.hidden_keys, partial(store.leases.read_hidden, now=now)
     items: list[_Item] = []
     room = PAGE_BYTES
     for item in islice(_iter_items(keys, read, request, parts, last), limit + 1):

@@ -78,10 +78,11 @@ class ShareTable:
         totals: the value of each key's counter.
         columns: by origin and layer. A layer above 0 has an origin's further epochs of a key, which are rare.
         keep, other_keeps: the longest `keep` of each key's shares, as a default and its exceptions.
+        keys_by_keep: the keys of `other_keeps` by their value, so that a timer finds its own keys.
         timers: when the timer for each `keep` ends.
     """
 
-    __slots__ = ("columns", "keep", "keys", "length", "number", "other_keeps", "timers", "totals")
+    __slots__ = ("columns", "keep", "keys", "keys_by_keep", "length", "number", "other_keeps", "timers", "totals")
 
     def __init__(self, length: int, number: int, keep: int) -> None:
         self.length, self.number, self.keep = length, number, keep
@@ -89,11 +90,22 @@ class ShareTable:
         self.keys = SortedKeys()
         self.columns: dict[tuple[Origin, int], _Column] = {}
         self.other_keeps: dict[str, int] = {}
+        self.keys_by_keep: dict[int, dict[str, None]] = {}
         self.timers: dict[int, float] = {}
 
     def keep_of(self, key: str) -> int:
         """Milliseconds for which a key can be read after the window's end."""
         return self.other_keeps.get(key, self.keep) if key in self.totals else 0
+
+    def set_keep(self, key: str, keep: int) -> None:
+        """Change the `keep` of a key."""
+        if (former := self.other_keeps.pop(key, None)) is not None:
+            del self.keys_by_keep[former][key]
+            if not self.keys_by_keep[former]:
+                del self.keys_by_keep[former]
+        if keep != self.keep:
+            self.other_keeps[key] = keep
+            self.keys_by_keep.setdefault(keep, {})[key] = None
 
     def added_by(self, key: str, node_ids: Collection[str]) -> int:
         """What all generations of some nodes have added to a key, ignoring resets."""
@@ -277,7 +289,7 @@ class ShareTables:
                     totals[key] = 0
                     table.keys.add(key)
                     if batch.keep != table.keep:
-                        table.other_keeps[key] = batch.keep
+                        table.set_keep(key, batch.keep)
             elif old >> 64 & _WORD_MASK != epoch or old >> 128 > sums:
                 skipped[sequence] = old >> 64 & _WORD_MASK != epoch
                 continue
@@ -322,7 +334,7 @@ class ShareTables:
             for key in batch.keys:
                 if (former := table.keep_of(key)) != keep:
                     timer_end = max(timer_end, timers[former])
-                    table.other_keeps[key] = keep
+                    table.set_keep(key, keep)
         if keep not in timers:
             self._queue.add(timer_end, batch[:3])
         self._expiring.pop(batch[:3], None)
@@ -340,7 +352,8 @@ class ShareTables:
                 self._queue.add(table.timers[keep], entry)
                 continue
             keep_of, default = table.other_keeps.get, table.keep
-            keys = self._expiring.pop(entry, None) or list(table.totals if keep == default else table.other_keeps)
+            candidates = table.totals if keep == default else table.keys_by_keep.get(keep, ())
+            keys = self._expiring.pop(entry, None) or list(candidates)
             batch: list[str] = []
             while keys and dropped + len(batch) < most:
                 if keep_of(key := keys.pop(), default) == keep and key in table.totals:
@@ -369,7 +382,7 @@ class ShareTables:
         for key in keys:
             self._key_bytes -= KEY_BYTES + len(key)
             del table.totals[key]
-            table.other_keeps.pop(key, None)
+            table.set_keep(key, table.keep)
             table.keys.discard(key)
         for listener in self.listeners:
             listener(table, keys)

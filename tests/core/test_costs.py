@@ -1,0 +1,59 @@
+"""An operation costs what it returns or changes, whatever else the store holds."""
+
+from __future__ import annotations
+
+from itertools import islice
+
+from gossip_grpc.core.writing.writes import PutEntry
+from tests.support.samples import new_engine
+from tests.support.work import count_work
+
+
+def test_the_size_of_a_set_is_not_counted_while_other_keys_expire():
+    def count(elements):
+        engine = new_engine()
+        engine.writes.put_many([PutEntry("other", "v", 1_000)], 0.0)
+        engine.writes.set_add("s", ["gone"], 0.0, ttl=500)
+        engine.writes.set_add("s", [str(number) for number in range(elements)], 0.0, ttl=60_000)
+        assert engine.store.sets.size("s", 0.6) == elements
+        engine.store.expire(0.6)
+        assert engine.store.sets.size("s", 2.0) == elements
+        with count_work() as work:
+            assert engine.store.sets.size("s", 2.0) == elements
+            assert len(list(islice(engine.store.sets.iter_elements("s", None, 2.0), 5))) == 5
+        assert not list(engine.store.sets.iter_elements("s", None, 61.0))
+        assert engine.store.sets.size("s", 61.0) == 0
+        return work.lines
+
+    assert count(10_000) < 1.2 * count(1_000)
+
+
+def test_hidden_keys_are_found_without_a_scan_of_others():
+    def count(others):
+        engine = new_engine()
+        for key in ["a/1", "a/2", *(f"b/{number}" for number in range(others))]:
+            engine.writes.put(key, "v", 0.0, node_bound=True)
+        leases = engine.store.leases
+        leases.set_down("a", 0.0, down=True)
+        with count_work() as work:
+            assert [record.slot for record in leases.hidden_registers(0.0, "a/")] == ["a/1", "a/2"]
+        leases.set_down("a", 0.0, down=False)
+        assert leases.hidden_keys.is_empty
+        return work.lines
+
+    assert count(2_000) < 1.2 * count(200)
+
+
+def test_expiring_windows_with_distinct_lifetimes_takes_linear_work():
+    def count(keys):
+        engine = new_engine()
+        for number in range(keys):
+            window = engine.writes.current_window(f"key{number}", 1_000, 0.0)
+            engine.writes.add(window, 1, 0.0, keep=1_000 + number)
+        with count_work() as work:
+            for _ in range(keys // 50):
+                engine.store.expire(1_000.0)
+        assert engine.store.counters.value(window) == 0
+        return work.lines
+
+    assert count(500) < 12 * count(50)
