@@ -52,7 +52,7 @@ def test_expiring_windows_with_distinct_lifetimes_takes_linear_work():
             engine.writes.add(window, 1, 0.0, keep=1_000 + number)
         with count_work() as work:
             for _ in range(keys // 50):
-                engine.store.expire(1_000.0)
+                engine.store.forget_windows(1_000.0, 0.0)
         assert engine.store.counters.value(window) == 0
         return work.lines
 

@@ -157,19 +157,36 @@ def receive_datagram(udp: socket.socket, size: int) -> Datagram | None:
     return Datagram(data, sender, destination)
 
 
-async def wait_for_datagram(udp: socket.socket, size: int) -> Datagram | None:
-    """Yield to the event loop, and wait for a datagram; None on an error.
+async def read_datagrams(udp: socket.socket, size: int, handle: Callable[[Datagram | None], bool]) -> None:
+    """Pass on a datagram, or None for an error, in each iteration of the event loop until `handle` returns False.
 
-    The default loop of Windows has no `add_reader`, and uvloop has no `sock_recvfrom`.
+    Waking a task for each would double the cost of a DNS query. But the default loop of Windows has no `add_reader`.
     """
+    loop = asyncio.get_running_loop()
     if sys.platform == "win32":
-        await asyncio.sleep(0)
+        while True:
+            await asyncio.sleep(0)
+            try:
+                datagram = Datagram(*await loop.sock_recvfrom(udp, size))
+            except OSError:  # the datagram is too long, or an earlier reply met a closed port
+                datagram = None
+            if not handle(datagram):
+                return
+    ended: asyncio.Future[None] = loop.create_future()
+
+    def on_readable() -> None:
         try:
-            return Datagram(*await asyncio.get_running_loop().sock_recvfrom(udp, size))
-        except OSError:  # the datagram is too long, or an earlier reply met a closed port
-            return None
-    await _wait_until_readable(udp)
-    return receive_datagram(udp, size)
+            if not ended.done() and not handle(receive_datagram(udp, size)):
+                ended.set_result(None)
+        except Exception as error:  # noqa: BLE001 - the caller raises it
+            ended.set_exception(error)
+
+    # unsupervised: the caller gets its errors
+    loop.add_reader(udp, on_readable)
+    try:
+        await ended
+    finally:
+        loop.remove_reader(udp)
 
 
 async def accept_connection(listening: socket.socket) -> tuple[socket.socket, Any]:

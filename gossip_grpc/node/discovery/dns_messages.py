@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 import struct
 from collections.abc import Sequence
 from contextlib import suppress
@@ -43,6 +44,11 @@ _OPT_BYTES = 11
 _OPT = b"\0\0\x29"
 """The start of an EDNS OPT record (RFC 6891): the root name and the type."""
 
+_USUAL_QUERY = re.compile(
+    rb"..(..\0\x01\0{5}[\0\x01])([^\0\xc0-\xff]{0,254}\0)(....)(?:(\0\0\x29.{6})(..)(.*))?", re.DOTALL
+)
+"""The ID; the rest of a header; a name without compression; its type and class; an OPT record and its options."""
+
 
 class Reply(NamedTuple):
     """The contents of a response. Each of the `answers` is one record of the queried name, so their order stays."""
@@ -52,6 +58,24 @@ class Reply(NamedTuple):
     answers: Sequence[Rdataset] = ()
     authority: Sequence[tuple[Name, Rdataset]] = ()
     additional: Sequence[tuple[Name, Rdataset]] = ()
+
+
+def normalize_query(raw: bytes) -> tuple[bytes, int] | None:
+    """Remove from a query what resolvers vary without changing the answer: the ID, letter case and EDNS options.
+
+    Returns:
+        that query, and the end of its name, up to which a response echoes the original. None for an unusual message.
+    """
+    if len(raw) > MAX_EDNS_BYTES or (match := _USUAL_QUERY.fullmatch(raw)) is None:
+        return None
+    header, name, kind, opt, length, options = match.groups()
+    if opt:
+        end = 0
+        while end < len(options):
+            end += 4 + int.from_bytes(options[end + 2 : end + 4])
+        if not end == len(options) == int.from_bytes(length):
+            return None
+    return b"".join((b"\0\0", header, name.lower(), kind, opt + b"\0\0" if opt else b"")), match.end(2)
 
 
 def decode_query(raw: bytes) -> Message | None:

@@ -9,7 +9,7 @@ import time
 
 import dns.rcode
 
-from gossip_grpc.common.platforms.sockets import Datagram, receive_datagram, send_reply, wait_for_datagram
+from gossip_grpc.common.platforms.sockets import Datagram, read_datagrams, receive_datagram, send_reply
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import NotNowError
 from gossip_grpc.node.discovery.dns_messages import empty_response
@@ -28,12 +28,16 @@ MAX_CONNECTIONS = 100
 IDLE_TIMEOUT = 10.0
 """Seconds that a connection may take to send its next query and read the response."""
 
-MAX_CPU_SHARE = 0.2
+MAX_CPU_SHARE = 0.3
 """The share of a core that DNS may use, so that a flood delays neither gossip nor clients."""
+
+MAX_TCP_SHARE, MAX_TCP_DEBT = 0.75, 0.2
+"""The part of that which TCP may take, so that datagrams are still read; and its seconds of debt before it waits."""
 
 TRUNCATE_THRESHOLD, DROP_THRESHOLD = 0.2, 0.5
 """Seconds of CPU budget debt. Above the first, UDP responses are truncated, which sends resolvers to TCP, where they
-queue. Above the second, datagrams are not read for a while and the kernel drops them.
+queue. Above the second, datagrams are not read for a while and the kernel drops them. TCP waits only for its own debt,
+because a flood of datagrams keeps the total up.
 """
 
 MEMBER_LOOKUP_INTERVAL = 5.0
@@ -60,6 +64,8 @@ class DnsPort:
         self._zone: DnsZone
         self._server: asyncio.Server | None = None
         self._budget_used_until = 0.0  # when the CPU time spent so far is paid off
+        self._tcp_used_until = 0.0  # the same for the part of it that TCP has spent
+        self._tcp_turn = asyncio.Lock()
         self._serving: dict[asyncio.Task[None], None] = {}
 
     async def start(self, engine: Engine, zone: str, domain: str) -> None:
@@ -94,39 +100,35 @@ class DnsPort:
     async def _answer_datagrams(self) -> None:
         try:
             while True:
-                query = await wait_for_datagram(self._udp, MAX_QUERY_BYTES + 1)
-                begun, answered = time.thread_time(), 0
-                while query is not None:
-                    self._answer_datagram(query)
-                    self._charge_cpu_time(begun)
-                    begun, answered = time.thread_time(), answered + 1
-                    if answered == _DATAGRAM_BATCH_SIZE or self._budget_debt() > DROP_THRESHOLD:
-                        break
-                    query = receive_datagram(self._udp, MAX_QUERY_BYTES + 1)
-                if (ahead := self._budget_debt()) > DROP_THRESHOLD:
-                    await asyncio.sleep(ahead)
+                await read_datagrams(self._udp, MAX_QUERY_BYTES + 1, self._answer_batch)
+                await asyncio.sleep(self._budget_debt())
         except asyncio.CancelledError:
             self._udp.close()  # on shutdown, so that resolvers fail over immediately
             raise
 
-    def _answer_datagram(self, query: Datagram) -> None:
-        response = (
-            empty_response(query.data, truncated=True)
-            if self._budget_debt() > TRUNCATE_THRESHOLD
-            else self._answer_query(query.data)
-        )
-        if response is not None:
-            send_reply(self._udp, query, response)
+    def _answer_batch(self, query: Datagram | None) -> bool:
+        """Answer a datagram and some that wait behind it. Returns whether the budget allows reading further ones."""
+        answered = 0
+        while query is not None:
+            begun, debt, answered = time.thread_time(), self._budget_debt(), answered + 1
+            is_truncated = debt > TRUNCATE_THRESHOLD
+            response = empty_response(query.data, truncated=True) if is_truncated else self._answer_query(query.data)
+            if response is not None:
+                send_reply(self._udp, query, response)
+            if debt + self._charge_cpu_time(begun) > DROP_THRESHOLD:
+                return False
+            query = receive_datagram(self._udp, MAX_QUERY_BYTES + 1) if answered < _DATAGRAM_BATCH_SIZE else None
+        return True
 
     def _budget_debt(self) -> float:
         """Return the seconds until CPU usage is back within `MAX_CPU_SHARE`."""
         return self._budget_used_until - time.monotonic()
 
-    def _charge_cpu_time(self, begun: float) -> None:
-        """Charge the CPU time since `begun` to the budget."""
-        self._budget_used_until = (
-            max(self._budget_used_until, time.monotonic()) + (time.thread_time() - begun) / MAX_CPU_SHARE
-        )
+    def _charge_cpu_time(self, begun: float) -> float:
+        """Charge the CPU time since `begun` to the budget, and return the seconds that it takes to pay it off."""
+        cost = (time.thread_time() - begun) / MAX_CPU_SHARE
+        self._budget_used_until = max(self._budget_used_until, time.monotonic()) + cost
+        return cost
 
     def _answer_query(self, query: bytes, *, tcp: bool = False) -> bytes | None:
         if len(query) > MAX_QUERY_BYTES:
@@ -150,11 +152,12 @@ class DnsPort:
                 async with asyncio.timeout(IDLE_TIMEOUT):
                     size = int.from_bytes(await reader.readexactly(2), "big")
                     query = await reader.readexactly(size) if size <= MAX_QUERY_BYTES else b""
-                    while (debt := self._budget_debt()) > 0:  # noqa: ASYNC110 - there is no event to wait for
-                        await asyncio.sleep(debt)
-                    begun = time.thread_time()
-                    response = self._answer_query(query, tcp=True)
-                    self._charge_cpu_time(begun)
+                    async with self._tcp_turn:
+                        await asyncio.sleep(max(self._tcp_used_until - time.monotonic() - MAX_TCP_DEBT, 0))
+                        begun = time.thread_time()
+                        response = self._answer_query(query, tcp=True)
+                        cost = self._charge_cpu_time(begun)
+                        self._tcp_used_until = max(self._tcp_used_until, time.monotonic()) + cost / MAX_TCP_SHARE
                     if response is None or writer.is_closing():
                         return
                     writer.write(len(response).to_bytes(2, "big") + response)

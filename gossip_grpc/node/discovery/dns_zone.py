@@ -25,12 +25,13 @@ instances may be registering again (`completeness.py`).
 
 from __future__ import annotations
 
+import math
 import random
-import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from ipaddress import ip_address
-from itertools import chain, islice
+from itertools import islice
+from typing import TypeVar
 
 from dns import opcode, rcode, rdata, rdataclass, rdataset, rdatatype
 from dns.message import Message
@@ -47,6 +48,7 @@ from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.completeness import is_awaiting_instances
+from gossip_grpc.node.discovery.dns_cache import Lookup, ResponseCache
 from gossip_grpc.node.discovery.dns_messages import Reply, decode_query, empty_response, encode_response
 from gossip_grpc.process.config import addresses
 
@@ -57,14 +59,15 @@ MAX_UDP_RECORDS, MAX_TCP_RECORDS = 80, 500
 MAX_ADDITIONAL_RECORDS = 50
 """Responses with up to this many SRV records also include their addresses. Otherwise resolvers query them."""
 
-CACHE_MIN_INSTANCES, CACHE_TTL = 100, 0.25
-"""Services with at least this many instances are cached, for this many seconds."""
-
 ADDRESS_TTL = 86_400
 """The TTL in seconds of names that encode an address, which never change."""
 
 MAX_CACHED_RECORDS = 2_048
 """Records of each kind that are kept, because building one takes longer than sending it. Each takes about 1 kB."""
+
+_GONE = MemberState.DEAD, MemberState.LEFT
+
+T = TypeVar("T")
 
 LazyRecord = tuple[int, Callable[[], Rdataset]]
 """A record's type, and a function that builds it, because most records are never sent."""
@@ -86,6 +89,7 @@ class DnsZone:
 
     Attributes:
         hosts: the IP addresses of members that advertise a host name, by that name. `DnsPort` resolves them.
+        cache: the responses that can be reused.
     """
 
     def __init__(self, engine: Engine, zone: str, domain: str) -> None:
@@ -95,22 +99,30 @@ class DnsZone:
         start = f"ns.{self._domain}. hostmaster.{self._domain}. 1 3600 600 86400 0"
         encoded = rdata.from_text("IN", "SOA", start).to_generic()  # once, because every negative response has it
         self._start = from_text(self._domain), rdataset.from_rdata(0, encoded)
-        self._cache: dict[str, tuple[float, dict[str, list[discovery_pb2.Instance]]]] = {}
-        """For each large service: the expiry time, and its instances by zone."""
-        self._subdomains: dict[str, Callable[[list[str]], Iterable[LazyRecord]]] = {
+        self.cache = ResponseCache(self._build_response)
+        self._was_ready = False
+        self._salt = random.getrandbits(32)
+        self._subdomains: dict[str, Callable[[list[str], Lookup], Iterable[LazyRecord]]] = {
             "service": partial(self._service_records, zone=zone.lower()),
             "zone": self._zone_records,
             "node": self._node_records,
-            "addr": _address_records,
+            "addr": lambda labels, _: _address_records(labels),
         }
 
     def answer_query(self, question: bytes, *, tcp: bool = False) -> bytes | None:
         """Return the response to a message, or None if it must not be answered."""
+        if self._engine.ready != self._was_ready:
+            self._was_ready = not self._was_ready
+            self.cache.clear()
+        return self.cache.answer_query(question, tcp=tcp)
+
+    def _build_response(self, question: bytes, lookup: Lookup, tcp: bool) -> bytes | None:
         if (query := decode_query(question)) is None:
             return empty_response(question, rcode.FORMERR)
-        return encode_response(query, self._reply_to(query, MAX_TCP_RECORDS if tcp else MAX_UDP_RECORDS), tcp=tcp)
+        reply = self._reply_to(query, lookup, MAX_TCP_RECORDS if tcp else MAX_UDP_RECORDS)
+        return encode_response(query, reply, tcp=tcp)
 
-    def _reply_to(self, query: Message, most: int) -> Reply:
+    def _reply_to(self, query: Message, lookup: Lookup, most: int) -> Reply:
         if query.edns > 0:
             return Reply(rcode.BADVERS)
         if query.opcode() != opcode.QUERY:
@@ -123,14 +135,14 @@ class DnsZone:
         labels = [label.decode("ascii", errors="replace").lower() for label in question.name.labels[:-1]]
         if labels[-len(top) :] != top or question.rdclass != rdataclass.IN:
             return Reply(rcode.REFUSED)
-        return self._look_up(labels[: -len(top)], question.rdtype, most)
+        return self._look_up(labels[: -len(top)], question.rdtype, lookup, most)
 
-    def _look_up(self, labels: list[str], kind: int, most: int) -> Reply:
+    def _look_up(self, labels: list[str], kind: int, lookup: Lookup, most: int) -> Reply:
         """Return up to `most` records of a name under the domain, or a negative response."""
         if not labels and kind in (rdatatype.SOA, rdatatype.ANY):
             return Reply(rcode.NOERROR, is_authoritative=True, answers=[self._start[1]])
         try:
-            found = self._find_records(labels)
+            found = self._find_records(labels, lookup)
         except NoSuchNameError:
             return Reply(rcode.NXDOMAIN, is_authoritative=True, authority=[self._start])
         except NotSyncedError:
@@ -146,7 +158,7 @@ class DnsZone:
             additional=[_resolve_target(record[0].target) for record in answers] if has_targets else [],
         )
 
-    def _find_records(self, labels: list[str]) -> Iterable[LazyRecord]:
+    def _find_records(self, labels: list[str], lookup: Lookup) -> Iterable[LazyRecord]:
         """Return the records of a name under the domain.
 
         Raises:
@@ -157,16 +169,16 @@ class DnsZone:
         place = self._subdomains.get(labels[-1])
         if place is None:
             raise NoSuchNameError
-        return place(labels[:-1])
+        return place(labels[:-1], lookup)
 
-    def _zone_records(self, labels: list[str]) -> Iterable[LazyRecord]:
+    def _zone_records(self, labels: list[str], lookup: Lookup) -> Iterable[LazyRecord]:
         """Return the records of NAME.service.ZONE. Both the name and the zone may contain dots."""
         if "service" not in labels[:-1]:
             return []  # it has children
         end = len(labels) - 2 - labels[-2::-1].index("service")
-        return self._service_records(labels[:end], ".".join(labels[end + 1 :]))
+        return self._service_records(labels[:end], lookup, ".".join(labels[end + 1 :]))
 
-    def _service_records(self, labels: list[str], zone: str) -> Iterable[LazyRecord]:
+    def _service_records(self, labels: list[str], lookup: Lookup, zone: str) -> Iterable[LazyRecord]:
         if not labels:
             return []
         *tags, name = labels
@@ -179,16 +191,31 @@ class DnsZone:
             instances.check_service(name)
         except LocalError:
             raise NoSuchNameError from None
-        healthy = self._healthy_instances(name, zone)
-        if not healthy and next(instances.iter_instances(store, name), None) is None:
-            self._require_all_instances()
-            raise NoSuchNameError
+        lookup.read_state = partial(self._read_service_state, instances.prefix_of(name))
+        healthy = instances.select_instances(store, name, (), distance=lambda _: 0, salt=self._salt)
         wanted = ".".join(tags)
         # DNS names are case-insensitive, so tags are compared in lower case.
         found = [instance for instance in healthy if not wanted or wanted in {tag.lower() for tag in instance.tags}]
         if not found:
+            lookup.read_state = partial(self._read_absence, lookup.read_state)
             self._require_all_instances()
-        return self._instance_records(found, zone)
+            if next(instances.iter_instances(store, name), None) is None:
+                raise NoSuchNameError
+        near = [instance for instance in found if instance.zone.lower() == zone]
+        far = [instance for instance in found if instance.zone.lower() != zone]
+        lookup.turns = math.lcm(len(near) or 1, len(far) or 1)
+        return self._instance_records(_rotate(near, lookup.turn) + _rotate(far, lookup.turn), zone)
+
+    def _read_service_state(self, prefix: str) -> object:
+        """Return the service's stamp; None if it has no keys, so that queries for other names leave nothing behind."""
+        store = self._engine.store
+        if (stamp := store.leases.service_stamps.get(prefix)) is None and any(store.registers.keys.after(prefix)):
+            stamp = store.leases.service_stamps[prefix] = object()
+        return stamp
+
+    def _read_absence(self, read_state: Callable[[], object]) -> object:
+        """Add to a state whether the node can tell that a record does not exist."""
+        return read_state(), self._engine.sync_state.has_synced, is_awaiting_instances(self._engine)
 
     def _require_all_instances(self) -> None:
         """Raise NotSyncedError unless the node can tell that an instance does not exist."""
@@ -201,21 +228,6 @@ class DnsZone:
         if not self._engine.sync_state.has_synced:
             raise NotSyncedError
 
-    def _healthy_instances(self, name: str, zone: str) -> list[discovery_pb2.Instance]:
-        """Return the healthy instances of a service, one zone first, rotated randomly to spread the load."""
-        until, by_zone = self._cache.get(name, (0.0, {}))
-        if until <= time.monotonic():
-            salt, by_zone = random.getrandbits(32), {}
-            found = instances.select_instances(self._engine.store, name, (), distance=lambda _: 0, salt=salt)
-            for instance in found:
-                by_zone.setdefault(instance.zone.lower(), []).append(instance)
-            if len(found) >= CACHE_MIN_INSTANCES:
-                now = time.monotonic()
-                self._cache = {service: entry for service, entry in self._cache.items() if entry[0] > now}
-                self._cache[name] = now + CACHE_TTL, by_zone
-        far = list(chain.from_iterable(listed for other, listed in by_zone.items() if other != zone))
-        return _rotate_randomly(by_zone.get(zone, [])) + _rotate_randomly(far)
-
     def _instance_records(self, found: list[discovery_pb2.Instance], zone: str) -> Iterator[LazyRecord]:
         for address in dict.fromkeys(instance.address for instance in found):
             yield _record_type(address), partial(_address_record, address, 0)
@@ -223,35 +235,42 @@ class DnsZone:
             priority = int(instance.zone.lower() != zone)
             yield rdatatype.SRV, partial(_srv_record, priority, instance.address, instance.port, self._domain)
 
-    def _live_members(self) -> Iterator[tuple[str, str]]:
-        """Yield the lower-case name and the host of each member that is neither dead nor left."""
+    def _live_members(self, suffix: str = "") -> Iterator[tuple[str, str]]:
+        """Yield the lower-case name and the host of each member with this suffix that is neither dead nor left."""
         engine = self._engine
         for name, record in engine.store.members().items():
-            if engine.view.membership.status(name) not in (MemberState.DEAD, MemberState.LEFT):
+            if f".{name.lower()}".endswith(suffix) and engine.view.membership.status(name) not in _GONE:
                 yield name.lower(), addresses.parse(member_of(record).peer_address).host
 
     def member_hostnames(self) -> set[str]:
         """Return the hosts of the members that advertise a name instead of an IP address."""
         return {host for _, host in self._live_members() if not addresses.is_ip(host)}
 
-    def _node_records(self, labels: list[str]) -> Iterable[LazyRecord]:
-        wanted = ".".join(labels)
-        # Node IDs may contain dots, so this name may have other members below it.
-        below = [(name, host) for name, host in self._live_members() if not wanted or f".{name}".endswith(f".{wanted}")]
-        if wanted and not below:
+    def _node_records(self, labels: list[str], lookup: Lookup) -> Iterable[LazyRecord]:
+        lookup.read_state = partial(self._find_member_addresses, ".".join(labels))
+        if (found := self._find_member_addresses(".".join(labels))) is None:
+            lookup.read_state = partial(self._read_absence, lookup.read_state)
             self._require_synced()
             raise NoSuchNameError
+        lookup.turns = len(found) or 1
+        return [(_record_type(one), partial(_address_record, one, 0)) for one in _rotate(found, lookup.turn)]
+
+    def _find_member_addresses(self, wanted: str) -> list[str] | None:
+        """Return the addresses of a member, or of all if the name is empty. None if the name does not exist."""
+        # Node IDs may contain dots, so this name may have other members below it.
+        below = list(self._live_members(f".{wanted}" if wanted else ""))
+        if wanted and not below:
+            return None
         hosts = [host for name, host in below if wanted in ("", name)]
         known = [
             address for host in hosts for address in ([host] if addresses.is_ip(host) else self.hosts.get(host, []))
         ]
-        found = [address for address in known if "%" not in address]  # scoped addresses work only on their own link
-        random.shuffle(found)
-        return [(_record_type(address), partial(_address_record, address, 0)) for address in dict.fromkeys(found)]
+        return sorted({address for address in known if "%" not in address})  # a scoped one works only on its own link
 
 
-def _rotate_randomly(found: list[discovery_pb2.Instance]) -> list[discovery_pb2.Instance]:
-    first = random.randrange(len(found)) if found else 0  # noqa: S311 - not security-sensitive
+def _rotate(found: list[T], turn: int) -> list[T]:
+    """Let each item come first in turn, which spreads the load."""
+    first = turn % len(found) if found else 0
     return found[first:] + found[:first]
 
 

@@ -11,7 +11,7 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
-from dnslib import EDNS0, OPCODE, QTYPE, RCODE, DNSHeader, DNSLabel, DNSQuestion, DNSRecord
+from dnslib import EDNS0, OPCODE, QTYPE, RCODE, DNSHeader, DNSLabel, DNSQuestion, DNSRecord, EDNSOption
 from hypothesis import assume, example, given
 from hypothesis import strategies as st
 
@@ -19,13 +19,14 @@ from gossip_grpc import Config, ConfigError, Node
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.model.records import Member
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import dns_port, dns_zone, instances
+from gossip_grpc.node.discovery import dns_cache, dns_port, instances
 from gossip_grpc.node.discovery.dns_messages import DEFAULT_UDP_BYTES, MAX_EDNS_BYTES, empty_response
 from gossip_grpc.node.discovery.dns_zone import DnsZone
 from tests.support import nodes
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
 from tests.support.samples import A
+from tests.support.work import count_work
 
 
 def config(**more: Any) -> Config:
@@ -177,7 +178,7 @@ async def test_edns_follows_rfc_6891(node: Node, monkeypatch: pytest.MonkeyPatch
     def extensions(answer: DNSRecord) -> list[tuple[int, int]]:
         return [(record.rclass, record.ttl) for record in answer.ar if record.rtype == QTYPE.OPT]
 
-    def fail(*_: object) -> None:
+    def fail(*_: object, **__: object) -> None:
         raise RuntimeError
 
     one = [(MAX_EDNS_BYTES, 0x8000)]
@@ -187,7 +188,7 @@ async def test_edns_follows_rfc_6891(node: Node, monkeypatch: pytest.MonkeyPatch
         answer = await ask(node, asked)
         assert (answer.header.tc, extensions(answer)) == (1, one)
     with monkeypatch.context() as broken:
-        broken.setattr(DnsZone, "_reply_to", fail)
+        broken.setattr(DnsZone, "answer_query", fail)
         answer = await ask(node, asked)
         assert (answer.header.rcode, extensions(answer)) == (RCODE.SERVFAIL, one)
     asked.add_ar(EDNS0(udp_len=4096))
@@ -301,26 +302,71 @@ async def test_a_flood_of_queries_is_throttled(node: Node, monkeypatch: pytest.M
     assert data(await ask(node, query("web.service.gossip"), tcp=True)) == ["10.0.0.7", "10.0.0.8"]
 
 
-async def test_a_large_service_is_cached(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(dns_zone, "CACHE_MIN_INSTANCES", 2)
-    monkeypatch.setattr(dns_zone, "CACHE_TTL", 3600)
-    for kept in (2, 2, 1):  # the last iteration runs after the cache has expired
-        answers = [await ask(node, query("web.service.gossip"), tcp=True) for _ in range(30)]
-        assert {len(answer.rr) for answer in answers} == {kept}
-        assert len({str(answer.rr[0].rdata) for answer in answers}) == kept, "each comes first now and then"
-        if not await node.deregister("web", 8080, address="10.0.0.7"):
-            monkeypatch.setattr(dns_zone, "time", SimpleNamespace(monotonic=lambda: math.inf))
+async def test_tcp_is_answered_while_datagrams_keep_the_budget_used_up(node, monkeypatch):
+    monkeypatch.setattr(dns_port.DnsPort, "_budget_debt", lambda _: dns_port.DROP_THRESHOLD)
+    assert data(await ask(node, query("web.service.gossip"), tcp=True)) == ["10.0.0.7", "10.0.0.8"]
 
 
-async def test_the_cache_forgets_services_that_are_no_longer_queried(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(dns_zone, "CACHE_MIN_INSTANCES", 0)
-    monkeypatch.setattr(dns_zone, "CACHE_TTL", 0)
+def answer_directly(zone, name, kind="A"):
+    return DNSRecord.parse(zone.answer_query(bytes(query(name, kind).pack()), tcp=True))
+
+
+@pytest.mark.parametrize("name", ["web.service.gossip", "absent.service.gossip", "n1.x.node.gossip", "example.org"])
+async def test_a_repeated_query_is_cheap_whatever_its_letter_case_and_cookie_and_other_writes(node, name):
     zone = DnsZone(node.engine, "", "gossip")
-    for name in "old", "web":
-        zone.answer_query(bytes(DNSRecord.question(f"{name}.service.gossip").pack()))
-    assert list(zone._cache) == ["web"]  # noqa: SLF001  no response shows it
+    for _ in range(200):
+        expected = DNSRecord.parse(zone.answer_query(bytes(query(name, size=1232).pack())))
+    await node.kv.put("other", "value")
+    await node.renew("other", 80, address="10.0.0.9")
+    asked = query(name.title())
+    asked.add_ar(EDNS0(udp_len=1232, opts=[EDNSOption(10, random.randbytes(8))]))
+    raw = bytes(asked.pack())
+    with count_work() as work:
+        response = zone.answer_query(raw)
+    answer = DNSRecord.parse(response)
+    assert (answer.header.id, str(answer.q.qname)) == (asked.header.id, f"{name.title()}.")
+    assert (answer.header.rcode, data(answer)) == (expected.header.rcode, data(expected))
+    assert work.lines < 200
+
+
+async def test_no_answer_is_stale(node):
+    zone = DnsZone(node.engine, "", "gossip")
+
+    def ask_often():
+        answers = [answer_directly(zone, "new.service.gossip") for _ in range(20)]
+        [found] = {(RCODE[answer.header.rcode], *data(answer)) for answer in answers}
+        return found
+
+    assert ask_often() == ("NXDOMAIN",)
+    await node.renew("new", 80, address="10.0.0.1")
+    assert ask_often() == ("NOERROR", "10.0.0.1")
+    await node.renew("new", 80, address="10.0.0.2")
+    assert ask_often() == ("NOERROR", "10.0.0.1", "10.0.0.2")
+    await node.deregister("new", 80, address="10.0.0.1")
+    assert ask_often() == ("NOERROR", "10.0.0.2")
+    node.engine.store.leases.set_down("N1.x", node.engine.store.now, down=True)
+    assert ask_often() == ("NXDOMAIN",)
+
+
+async def test_each_instance_comes_first_although_only_some_orders_are_kept(node, monkeypatch):
+    monkeypatch.setattr(dns_cache, "MAX_CACHED_TURNS", 2)
+    zone = DnsZone(node.engine, "", "gossip")
+
+    def first_ports(interval):
+        monkeypatch.setattr(dns_cache, "TURN_INTERVAL", interval)
+        return {answer_directly(zone, "web.service.gossip", "SRV").rr[0].rdata.port for _ in range(100)}
+
+    assert len(first_ports(math.inf)) == 2
+    assert first_ports(0) == {80, 8080, 8081, 8082}
+
+
+async def test_queries_for_many_names_take_bounded_memory(node, monkeypatch):
+    monkeypatch.setattr(dns_cache, "MAX_CACHED_BYTES", 5_000)
+    zone = DnsZone(node.engine, "", "gossip")
+    for number in range(50):
+        answer_directly(zone, f"absent{number}.service.gossip")
+        assert zone.cache.size <= 5_000
+    assert not node.engine.store.leases.service_stamps
 
 
 async def test_a_joining_node_responds_with_servfail() -> None:
@@ -328,8 +374,8 @@ async def test_a_joining_node_responds_with_servfail() -> None:
         assert (await ask(node, query("web.service.gossip"))).header.rcode == RCODE.SERVFAIL
 
 
-async def test_responses_get_no_response() -> None:
-    zone = DnsZone(None, "", "gossip")  # type: ignore[arg-type]  # as above
+async def test_responses_get_no_response(node: Node) -> None:
+    zone = DnsZone(node.engine, "", "gossip")
     assert zone.answer_query(bytes(DNSRecord(DNSHeader(qr=1)).pack())) is None
     assert zone.answer_query(b"short") is None
 
