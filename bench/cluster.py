@@ -57,7 +57,7 @@ class NodeProcess:
         ours = {f"GOSSIP_{name.upper()}": str(value).replace("{node_id}", node_id) for name, value in given.items()}
         # Ignore GOSSIP_* variables, which the user may have set for another node.
         inherited = {name: value for name, value in os.environ.items() if not name.startswith("GOSSIP_")}
-        self._environment = inherited | ours
+        self._environment = inherited | {"DEFAULT_GOSSIP_IN_MEMORY": "on"} | ours
         self._process: asyncio.subprocess.Process | None = None
         self._log: deque[str] = deque(maxlen=_LOG_LINES)
         self._reader: asyncio.Task[None] | None = None

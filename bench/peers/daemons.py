@@ -36,6 +36,7 @@ class DaemonMember(Member):
         flags = [f"--node-id={self.name}", f"--peer-listen={self.address}", f"--client-listen={socket}"]
         flags += ["--insecure", *(f"--join={seed}" for seed in seeds)]
         environ = {name: value for name, value in os.environ.items() if not name.startswith("GOSSIP_")}
+        environ["DEFAULT_GOSSIP_IN_MEMORY"] = "on"  # a release without that setting ignores it
         return await asyncio.create_subprocess_exec(
             *command, *flags, env=environ, stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
         )

@@ -58,6 +58,7 @@ func kill(command *exec.Cmd) {
 func startNode(t *testing.T, id string, flags ...string) *node {
 	fixed := []string{"node", "--node-id", id, "--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0", "--log-format", "json"}
 	n := &node{Cmd: exec.Command("gossip-grpc", append(fixed, flags...)...)}
+	n.Env = append(n.Environ(), "DEFAULT_GOSSIP_IN_MEMORY=on") // --data-dir overrides it
 	log := must(n.StderrPipe())
 	start(t, n.Cmd)
 	for lines := bufio.NewScanner(log); n.Event != "node started"; _ = json.Unmarshal(lines.Bytes(), n) {

@@ -44,7 +44,7 @@ def start(number: int) -> subprocess.Popen[bytes]:
         f"127.0.0.1:{client}",
     ]
     join = ["--join", "127.0.0.1:7946"] if number > 1 else []
-    return subprocess.Popen([*PROGRAM, "node", *flags, *join], stderr=subprocess.DEVNULL)
+    return subprocess.Popen([*PROGRAM, "node", "--in-memory", *flags, *join], stderr=subprocess.DEVNULL)
 
 
 def wait(happened: Callable[[], bool]) -> None:

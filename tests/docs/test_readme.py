@@ -125,6 +125,7 @@ def test_the_commands_of_the_readme_work_when_they_are_pasted_together(tmp_path:
     script = re.sub(r"127\.0\.0\.1:(\d+)", lambda found: ports[found[1]], readme_session())
     assert script.count("--join") == script.count("gossip-grpc node") == 2
     defaults = {"GOSSIP_PEER_LISTEN": ports["7946"], "GOSSIP_CLIENT_LISTEN": ports["7947"]}
+    defaults["DEFAULT_GOSSIP_IN_MEMORY"] = ""
     path = f"{Path(sys.executable).parent}{os.pathsep}{os.environ['PATH']}"
     done = subprocess.run(
         ["timeout", str(DEADLINE), "bash", "-ec", f"trap 'kill $(jobs -p); wait' EXIT\n{script}"],

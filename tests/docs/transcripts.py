@@ -133,7 +133,10 @@ class Run:
 async def _output(command: str) -> str:
     """Run a shell command, and return its stdout and stderr together."""
     process = await asyncio.create_subprocess_shell(
-        command, env=dict(os.environ), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.STDOUT
+        command,
+        env=os.environ | {"DEFAULT_GOSSIP_IN_MEMORY": "on"},
+        stdout=asyncio.subprocess.PIPE,
+        stderr=asyncio.subprocess.STDOUT,
     )
     async with asyncio.timeout(DEADLINE):
         stdout, _ = await process.communicate()

@@ -218,7 +218,7 @@ def try_restart(data: str) -> None:
 def main() -> None:
     try_installation()
     with tempfile.TemporaryDirectory() as home:
-        os.environ.update(HOME=home, NO_COLOR="1")
+        os.environ.update(HOME=home, NO_COLOR="1", DEFAULT_GOSSIP_IN_MEMORY="on")
         data = str(Path(home, "data"))
         with node("a", "--data-dir", data) as a, node("b", "--join", a.peer_address) as b:
             b.logged("ready")

@@ -61,7 +61,7 @@ class NodeProcess:
                 [
                     *(sys.executable, "-m", "gossip_grpc", "node", "--node-id", node, "--cluster", cluster),
                     *("--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0"),
-                    *("--http-listen", "127.0.0.1:0", "--log-format", "json"),
+                    *("--http-listen", "127.0.0.1:0", "--log-format", "json", "--in-memory"),
                     *("--initial-voters", ",".join(voters), *seeds),
                 ],
                 stdin=subprocess.DEVNULL,

@@ -63,7 +63,7 @@ def read_flags(args: Sequence[str]) -> tuple[dict[str, Any], bool]:
 
 def start(file: str | None = None, **flags: object) -> int:
     """Run a node until it is stopped, and return the exit code."""
-    read = partial(load, flags=flags, environ=os.environ, file=file)
+    read = partial(load, flags=flags, environ=os.environ, file=file, is_daemon=True)
     try:
         loaded = read()
     except ConfigError as error:

@@ -106,7 +106,7 @@ class Directory:
             create_directory(self.path)
             descriptor = self._lock.adopt(open_lock_file(self.path / LOCK))
         except OSError as error:
-            raise _unusable_error(self.path, error) from error
+            raise _unusable_error(self.path, error, " (--data-dir), or keep no data on disk (--in-memory)") from error
         try:
             is_locked = try_lock(descriptor)
         except OSError as error:
@@ -430,10 +430,10 @@ def _read_header(path: Path, name: str) -> bytes:
         raise ConfigError(f"{name}: {describe_path_error(path, error)}") from error
 
 
-def _unusable_error(path: Path, error: OSError | sqlite3.Error) -> ConfigError:
+def _unusable_error(path: Path, error: OSError | sqlite3.Error, advice: str = "") -> ConfigError:
     """Build the error for an unusable data directory. Only a disk failure may clear up by itself."""
     is_permanent = isinstance(error, FileExistsError | NotADirectoryError | PermissionError)
-    return (ConfigError if is_permanent else NotNowError)(f"data_dir: {describe_path_error(path, error)}")
+    return (ConfigError if is_permanent else NotNowError)(f"data_dir: {describe_path_error(path, error)}{advice}")
 
 
 def describe_path_error(path: Path, error: OSError | sqlite3.Error) -> str:
@@ -444,7 +444,7 @@ def describe_path_error(path: Path, error: OSError | sqlite3.Error) -> str:
         return f"{path} is a file, or is below one; choose a directory"
     detail = (error.strerror or str(error)).lower()
     if isinstance(error, FileNotFoundError):
-        return f"{path} cannot be opened: {detail}"
+        return f"{path} cannot be opened: {detail}; check the path"
     return f"{path} cannot be written to: {detail}; choose a directory with free space that this user can write to"
 
 

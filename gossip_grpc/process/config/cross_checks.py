@@ -41,6 +41,10 @@ def complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> 
             problems.append(
                 f"node_id (host name): got {format_value(host_name)}, expected {NAME_SYNTAX}; {_how_to_set('node_id')}"
             )
+    if values.get("data_dir") and values.get("in_memory") == "on":
+        problems.append(
+            f"in_memory ({source('in_memory')}): a node cannot also have a data_dir ({source('data_dir')}); remove one"
+        )
     problems += _port_conflicts(values, source)
     problems += filter(None, (_security_problem(listener, values, source) for listener in TLS_SETTINGS))
     problems += filter(None, (_plain_port_problem(name, values, source) for name in ("http_listen", "dns_listen")))

@@ -7,7 +7,7 @@ import logging
 import os
 import re
 from collections.abc import Callable, Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 from typing import Any
 
@@ -24,6 +24,9 @@ from gossip_grpc.process.config.rules import (
 
 DEFAULTS_PREFIX = "DEFAULT_GOSSIP_"
 """For deployment tools, which cannot know a node's version: unknown settings with this prefix are ignored."""
+
+DEFAULT_DATA_ROOT = "gossip-data"
+"""The parent of a daemon's default data directory, which is named after its node ID."""
 
 OPTIONAL_ENGINE = DEFAULTS_PREFIX + "OPTIONAL_ENGINE"
 """The last release's name for the default of `client_engine`. It wins, so that its drop-in overrides today's unit."""
@@ -184,6 +187,7 @@ def load(
     environ: Mapping[str, str],
     file: Path | str | None,
     arguments: Mapping[str, object] | None = None,
+    is_daemon: bool = False,
 ) -> Loaded:
     """Load the configuration. Precedence is flags, environment, TOML file, `DEFAULTS_PREFIX`, profile, defaults.
 
@@ -195,6 +199,7 @@ def load(
         environ: the environment. Empty variables and those without one of the two prefixes are ignored.
         file: the TOML file; None to use GOSSIP_CONFIG.
         arguments: keyword arguments of `Config`, which override all other sources.
+        is_daemon: whether the node has a data directory by default.
 
     Raises:
         ConfigError: the configuration is invalid. The message has one line for each problem.
@@ -234,11 +239,14 @@ def load(
         set_value(name, "argument", value, SETTINGS[name].rule.check)
     problems += ineffective.list_misspelled_variables(environ, SETTINGS)
     problems += ineffective.list_misplaced_settings(below_tags, f"file {path}", values)
+    _drop_overridden_storage(values, sources)
     if readable:
         valid = {name: value for name, value in values.items() if name not in collected.invalid}
         problems += complete_and_check(valid, lambda name: sources[name])
     _raise_problems(problems)
     config = Config(**values)
+    if is_daemon and not config.data_dir and config.in_memory == "off":
+        config = replace(config, data_dir=str(Path(DEFAULT_DATA_ROOT, config.node_id)))
     by_profile = _find_profile_sources(config.profile, sources)
     return Loaded(
         config,
@@ -246,6 +254,13 @@ def load(
         ignored,
         (*suspicious, *collected.list_ineffective(environ)),
     )
+
+
+def _drop_overridden_storage(values: dict[str, Any], sources: dict[str, str]) -> None:
+    """Let `in_memory` override a deployment tool's default for `data_dir`, and the reverse."""
+    for name in ("data_dir", "in_memory"):
+        if values["data_dir"] and values["in_memory"] == "on" and DEFAULTS_PREFIX in sources[name]:
+            values[name], sources[name] = defaults()[name], "default"
 
 
 def _find_profile_sources(profile: str, sources: Mapping[str, str]) -> dict[str, str]:

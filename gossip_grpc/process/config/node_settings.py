@@ -240,12 +240,18 @@ class NodeSettings:
         "",
         rule=DirectoryPath(),
         help="The directory in which the node stores its state. It is created if needed, and must not be shared with "
-        "another node. `~` is the home directory. Writes are then acknowledged once they are on disk, unless the "
-        "client requests memory durability.",
-        trade_off="With a data directory, each write waits for the disk. Without one, a killed node loses its "
-        "unreplicated writes, and all state is lost when the last node stops.",
+        "another node. `~` is the home directory. Writes are acknowledged once they are on disk, unless the client "
+        "requests memory durability.",
         flag="--data-dir",
-        default="in memory only",
+        default="./gossip-data/NODE_ID; none in an embedded node",
+    )
+    in_memory: Switch = _setting(  # noqa: RUF009 - returns a dataclass field
+        "off",
+        rule=Choice(words=get_args(Switch)),
+        help="Run a daemon without a data directory, as for a test or a sidecar.",
+        trade_off="Writes wait for no disk. But a killed node loses its unreplicated writes, and all data is lost when "
+        "the last node stops.",
+        flag="--in-memory",
     )
     join: tuple[str, ...] = _setting(
         (),

@@ -201,7 +201,17 @@ def _cluster(folder: Path, key: Path) -> Iterator[BlockingNode]:
 
 @contextmanager
 def _crashed(name: str, node: BlockingNode, key: Path) -> Iterator[None]:
-    command = [sys.executable, "-m", "gossip_grpc", "node", "--node-id", name, "--join", node.peer_address]
+    command = [
+        sys.executable,
+        "-m",
+        "gossip_grpc",
+        "node",
+        "--in-memory",
+        "--node-id",
+        name,
+        "--join",
+        node.peer_address,
+    ]
     command += ["--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0", "--cluster-key-file", str(key)]
     with subprocess.Popen([*command, "--profile", "local"], stderr=subprocess.DEVNULL) as process:
         try:

@@ -117,6 +117,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "access_file": ("/etc/access.toml", "/etc/access.toml"),
     "services_file": ("/etc/services.toml", "/etc/services.toml"),
     "insecure": ("on", "on"),
+    "in_memory": ("off", "off"),
     "peer_tls_cert": ("/tls/peer.crt", "/tls/peer.crt"),
     "peer_tls_key": ("/tls/peer.key", "/tls/peer.key"),
     "peer_tls_ca": ("/tls/peer-ca.crt", "/tls/peer-ca.crt"),
@@ -221,7 +222,7 @@ def test_only_settings_with_a_flag_can_be_given_as_one() -> None:
     assert " ".join(sorted(flags)) == (
         "access_file advertise advertise_client client_listen client_tls client_tls_ca client_tls_cert client_tls_key "
         "cluster cluster_key_file conditional_prefixes data_dir dns_listen gossip_interval history_prefixes "
-        "http_listen initial_voters insecure join log_format log_level "
+        "http_listen in_memory initial_voters insecure join log_format log_level "
         "node_id peer_listen peer_tls_ca peer_tls_cert peer_tls_key peer_tls_name profile reap_after selector "
         "services_file strategy tags tombstone_retention voter zone"
     )
@@ -297,6 +298,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("initial_voters", "a:7946", "an address, and not a node ID"),
     ("initial_voters", "a,b,a", "listed twice"),
     ("retire_members", "maybe", "one of off, on"),
+    ("in_memory", "maybe", "one of off, on"),
     ("bootstrap_alone", "maybe", "one of off, on, if-resolved"),
     ("clock", "wall", "one of hybrid, logical"),
     ("zone", "x" * 129, "up to 128 printable characters"),

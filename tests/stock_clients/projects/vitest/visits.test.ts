@@ -5,7 +5,7 @@ import { expect, onTestFinished, test } from "vitest";
 
 function startNode(): Promise<string> {
   const ports = ["--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0"];
-  const node = spawn("gossip-grpc", ["node", "--log-format", "json", ...ports]);
+  const node = spawn("gossip-grpc", ["node", "--in-memory", "--log-format", "json", ...ports]);
   onTestFinished(() => void node.kill());
   return new Promise((resolve, reject) => {
     node.on("error", reject).on("exit", () => reject(new Error("the node did not start")));

@@ -10,7 +10,7 @@ class ShopTest {
 
   @BeforeEach
   void startNode() throws Exception {
-    node = new ProcessBuilder("gossip-grpc", "node", "--log-format", "json",
+    node = new ProcessBuilder("gossip-grpc", "node", "--in-memory", "--log-format", "json",
         "--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0").start();
     var log = new Scanner(node.getErrorStream());
     address = log.findAll("\"client_address\": \"(.+?)\"").findFirst().orElseThrow().group(1);
