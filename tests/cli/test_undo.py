@@ -61,7 +61,9 @@ async def test_a_number_is_silently_a_duration_only_if_it_looks_like_one():
 
 @pytest.mark.real
 async def test_a_founder_that_has_waited_for_its_seeds_has_the_whole_history(tmp_path):
-    settings = config(join=(closed_port(),), bootstrap_window=1, history_prefixes="*", data_dir=str(tmp_path))
+    settings = config(
+        join=(closed_port(),), bootstrap_window=1, bootstrap_alone="on", history_prefixes="*", data_dir=str(tmp_path)
+    )
     async with Node(settings) as node:
         await node.wait_ready()
         assert (await node.kv.changes(since=time.time() - 3600)).is_complete

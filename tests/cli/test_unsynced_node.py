@@ -23,7 +23,7 @@ PROBLEM = "has not synced with its cluster"
 
 def without_seeds(**settings: Any) -> Node:
     """A node that gives up on its only seed."""
-    return Node(config("b", **{"join": (closed_port(),), "bootstrap_window": 0.1, **settings}))
+    return Node(config("b", **{"join": (closed_port(),), "bootstrap_window": 0.1, "bootstrap_alone": "on", **settings}))
 
 
 @pytest.fixture

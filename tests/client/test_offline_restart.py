@@ -13,7 +13,11 @@ TEMPLATE = "{{ keys() | tojson }} {{ service('web') | map(attribute='port') | li
 
 
 def offline(address, **settings):
-    return Node(config("b", client_listen=address, join=(closed_port(),), bootstrap_window=0.1, **settings))
+    return Node(
+        config(
+            "b", client_listen=address, join=(closed_port(),), bootstrap_window=0.1, bootstrap_alone="on", **settings
+        )
+    )
 
 
 @pytest.mark.real

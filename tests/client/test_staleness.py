@@ -62,7 +62,7 @@ async def test_a_mirror_keeps_its_contents_until_its_restarted_node_has_synced(k
             flags: Any = (await stack.enter_async_context(opened)).raw
         await seed.kv.put("changed", "2")
         await seed.kv.delete("deleted")
-        alone = config("local", client_listen=address, join=(closed_port(),), bootstrap_window=1)
+        alone = config("local", client_listen=address, join=(closed_port(),), bootstrap_window=1, bootstrap_alone="on")
         async with Node(alone) as local:
             await local.wait_ready()
             sync = (await local.status()).sync

@@ -181,20 +181,21 @@ def test_without_bootstrap_alone_only_a_node_with_stored_state_starts_alone() ->
     settings = EngineSettings(has_seeds=True, bootstrap_alone="off")
     new = start_alone(settings)
     assert not new.ready
-    assert "bootstrap_alone is off" in new.lifecycle.describe_wait()
+    assert "start a seed" in new.lifecycle.describe_wait()
     store = Store(A)
     store.write(Kind.MEMBER, "a", Member(1, "a:1"), 0.0)
     assert start_alone(settings, store).ready
 
 
-def test_with_if_resolved_the_bootstrap_window_begins_when_dns_responds() -> None:
-    settings = EngineSettings(has_seeds=True, bootstrap_alone="if-resolved")
+@pytest.mark.parametrize(("voters", "starts"), [("", True), ("a", True), ("abc", False)])
+def test_a_node_whose_only_seed_is_itself_starts_alone_unless_it_lists_other_voters(voters, starts) -> None:
+    settings = EngineSettings(has_seeds=True, bootstrap_alone="off", initial_voters=frozenset(voters))
     engine = Engine(Origin("a", 1), Member(0, "a:1"), settings, random.Random(1), 0.0)
     engine.set_seeds([], 0.0, unresolved=True)
     engine.tick(60.0)
     assert "does not resolve" in engine.lifecycle.describe_wait()
-    engine.set_seeds(["b:1"], 100.0)
-    for now, is_ready in [(100.0, False), (108.0, False), (111.0, True)]:
+    engine.set_seeds(["a:1"], 100.0)
+    for now, is_ready in [(100.0, False), (108.0, False), (111.0, starts)]:
         engine.tick(now)
         assert engine.ready is is_ready
 

@@ -34,7 +34,6 @@ LogFormat = Literal["auto", "json", "console"]
 Profile = Literal["lan", "wan", "local"]
 ClientEngine = Literal["grpcio", "nghttp2"]
 Switch = Literal["off", "on"]
-BootstrapRule = Literal["off", "on", "if-resolved"]
 ClockKind = Literal["hybrid", "logical"]
 LogLevel = Literal["debug", "info", "warning", "error"]
 
@@ -366,17 +365,16 @@ class NodeSettings:
     bootstrap_window: float = _setting(
         10.0,
         rule=Time(low=0, high=3600),
-        help="How long a starting node waits for its seeds before it accepts writes on its own.",
+        help="How long a node that restarts from its disk waits for its seeds before it serves on its own.",
         trade_off="Too low: early writes may lose to older ones. Too high: if all seeds are down, the node rejects "
         "writes for that long.",
     )
-    bootstrap_alone: BootstrapRule = _setting(  # noqa: RUF009 - it makes the field
-        "on",
-        rule=Choice(words=get_args(BootstrapRule)),
-        help="Whether a node with seeds and without stored state becomes ready alone after bootstrap_window. With off, "
-        "it waits for a second node. With if-resolved, it waits while the name of a seed does not resolve.",
-        trade_off="With on, new nodes that cannot find each other each serve as a cluster of one. With off, a new node "
-        "whose peers are all down does not become ready.",
+    bootstrap_alone: Switch = _setting(  # noqa: RUF009 - it makes the field
+        "off",
+        rule=Choice(words=get_args(Switch)),
+        help="Let a node without stored state serve after bootstrap_window too, although it has reached no seed. "
+        "Embedded rate limiters do so.",
+        trade_off="With on, the node reports the cluster's data as absent until it has synced.",
     )
     tombstone_retention: float = _setting(
         86400.0,

@@ -82,7 +82,7 @@ async def test_writes_carry_wall_time_only_once_the_last_member_has_the_hybrid_c
             await other.wait()
 
 
-ALONE = {"join": ["127.0.0.1:1"], "bootstrap_window": 0}
+ALONE = {"join": ["127.0.0.1:1"], "bootstrap_window": 0, "bootstrap_alone": "on"}
 
 
 @pytest.mark.parametrize("clock", ["hybrid", "logical"])

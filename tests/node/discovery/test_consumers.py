@@ -249,7 +249,12 @@ async def test_a_node_that_joins_an_established_cluster_denies_a_service_at_once
 async def test_a_rolling_restart_of_an_established_cluster_gives_no_servfail(monkeypatch, tmp_path):
     lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
     a_address, b_address = free_ports(2)
-    settings = {"join": (a_address, b_address), "dns_listen": "127.0.0.1:0", "bootstrap_window": 0.1}
+    settings = {
+        "join": (a_address, b_address),
+        "dns_listen": "127.0.0.1:0",
+        "bootstrap_window": 0.1,
+        "bootstrap_alone": "on",
+    }
     a = Node(config("a", peer_listen=a_address, data_dir=str(tmp_path / "a"), **settings))
     b = Node(config("b", peer_listen=b_address, data_dir=str(tmp_path / "b"), **settings))
 

@@ -26,7 +26,10 @@ QUICK = ("--gossip-interval", "0.2")
 async def test_a_node_whose_seeds_are_all_down_waits_and_then_starts_alone(caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level("INFO", "gossip_grpc")
     started = time.monotonic()
-    async with Node(config(join=(closed_port(),), bootstrap_window=1)) as node, asyncio.timeout(DEADLINE):
+    async with (
+        Node(config(join=(closed_port(),), bootstrap_window=1, bootstrap_alone="on")) as node,
+        asyncio.timeout(DEADLINE),
+    ):
         await node.wait_ready()
         assert "no seed has answered" in caplog.text
         assert time.monotonic() - started > 0.9

@@ -137,6 +137,7 @@ async def test_a_seed_that_resolves_late_still_determines_the_advertised_address
         insecure="on",
         join=("seed.test:1", "other.test:1"),
         bootstrap_window=0.1,
+        bootstrap_alone="on",
     )
     async with asyncio.timeout(180), Node(config) as node:
         await node.wait_ready()
@@ -172,6 +173,7 @@ async def test_a_node_and_its_services_follow_a_change_of_the_hosts_address(
             insecure="on",
             join=join,
             bootstrap_window=0.1,
+            bootstrap_alone="on",
         )
         async with asyncio.timeout(180), Node(config) as node:
             await node.wait_ready()

@@ -73,7 +73,7 @@ async def test_a_node_two_versions_ahead_is_rejected_and_reports_it(
     )
     async with AsyncExitStack() as stack, asyncio.timeout(DEADLINE):
         old = await stack.enter_async_context(Node(config("old")))
-        new = await stack.enter_async_context(Node(config("new", old, bootstrap_window=3)))
+        new = await stack.enter_async_context(Node(config("new", old, bootstrap_window=3, bootstrap_alone="on")))
         while new.engine.stats.rounds_failed < 20:  # four per second, so this outlasts the window
             await new.driver.calls.wait_for_call(1)
         status = await new.status()

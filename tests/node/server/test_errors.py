@@ -424,7 +424,7 @@ async def _(bench: Bench) -> Told:
 # The node's own state
 
 
-@provokes(Reason.OUT_OF_SYNC, join=("127.0.0.1:1",), bootstrap_window=0.1)
+@provokes(Reason.OUT_OF_SYNC, join=("127.0.0.1:1",), bootstrap_window=0.1, bootstrap_alone="on")
 async def _(bench: Bench) -> Told:
     async with grpc.aio.insecure_channel(bench.node.client_address) as channel:
         call = channel.unary_stream(f"/{WATCH}")(b"", timeout=DEADLINE, metadata=[("gossip-prefer-in-sync", "pod")])

@@ -37,7 +37,7 @@ def summary(events: list[Any]) -> list[object]:
 async def test_an_event_that_expired_before_it_replicated_causes_a_reset_and_counts_as_a_gap() -> None:
     async with (
         Node(config("holder", gossip_interval=0.05, event_retention=1)) as holder,
-        without_seed(bootstrap_window=0.1) as (node, seed),
+        without_seed(bootstrap_window=0.1, bootstrap_alone="on") as (node, seed),
         aclosing(node.event.subscribe("t")) as stream,
     ):
         await take(stream, 1)

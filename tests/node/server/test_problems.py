@@ -42,7 +42,10 @@ async def test_a_healthy_node_has_no_problems(node: Node) -> None:
 async def test_a_node_without_its_cluster_says_what_it_waits_for() -> None:
     async with Node(config(join=(closed_port(),), bootstrap_window=3600)) as node:
         waits, *complaints = told(node)
-        assert waits == "This node rejects writes: it waits for its cluster: no ready node has answered."
+        assert (
+            waits == "This node rejects writes: it waits for its cluster: no ready node has answered"
+            " (start a seed, or set bootstrap_alone to begin without one)."
+        )
         assert all("UNAVAILABLE" in complaint for complaint in complaints)  # once it has tried
 
 

@@ -101,7 +101,7 @@ async def test_a_watch_of_a_syncing_node_ends_when_the_node_stops() -> None:
 async def test_the_current_marker_reports_a_failed_join_and_a_later_sync_event_follows_the_data() -> None:
     async with (
         Node(config("holder", gossip_interval=0.05)) as holder,
-        without_seed(bootstrap_window=0.1) as (node, seed),
+        without_seed(bootstrap_window=0.1, bootstrap_alone="on") as (node, seed),
         aclosing(node.kv.watch("flag/", report_sync=True)) as stream,
     ):
         await holder.kv.put_many({f"flag/{number}": "on" for number in range(500)})
@@ -151,7 +151,7 @@ async def test_a_rolling_restart_reports_no_problem_and_no_gap_at_the_other_node
 
 @pytest.mark.long
 async def test_status_health_and_metrics_name_the_problem_while_the_node_stays_ready() -> None:
-    async with without_seed(bootstrap_window=0.1) as (node, seed):
+    async with without_seed(bootstrap_window=0.1, bootstrap_alone="on") as (node, seed):
         await node.wait_ready()
         status, as_json, health = await asyncio.gather(
             command(node, "status"), command(node, "status", "--output", "json"), command(node, "health")
@@ -171,7 +171,7 @@ async def test_status_health_and_metrics_name_the_problem_while_the_node_stays_r
 
 
 async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_sync(monkeypatch) -> None:
-    async with without_seed(bootstrap_window=0.1) as (node, seed):
+    async with without_seed(bootstrap_window=0.1, bootstrap_alone="on") as (node, seed):
         await node.wait_ready()
         await node.renew("local", 80, ttl=3600)
 
@@ -196,7 +196,7 @@ async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_s
 async def test_a_template_keeps_its_file_until_the_node_has_synced(template: str, tmp_path: Path) -> None:
     out = tmp_path / "out"
     out.write_text("good")
-    async with without_seed(bootstrap_window=0.1) as (node, seed):
+    async with without_seed(bootstrap_window=0.1, bootstrap_alone="on") as (node, seed):
         await node.wait_ready()
         async with running(node, template, out) as process, asyncio.timeout(DEADLINE):
             assert process.stderr is not None
@@ -209,7 +209,7 @@ async def test_a_template_keeps_its_file_until_the_node_has_synced(template: str
 @pytest.mark.long
 async def test_a_template_writes_unsynced_data_only_to_a_new_file_or_on_request(tmp_path: Path) -> None:
     out = tmp_path / "out"
-    async with without_seed(bootstrap_window=0.1) as (node, _):
+    async with without_seed(bootstrap_window=0.1, bootstrap_alone="on") as (node, _):
         await node.wait_ready()
         code, errors = await rendered(node, f"first{WEB}", out)
         assert (code, "may lack the cluster's data" in errors) == (0, True)

@@ -100,7 +100,10 @@ async def test_a_node_that_waits_for_its_cluster_is_alive_and_started_but_not_re
     async with Node(config(join=(closed_port(),), bootstrap_window=3600)) as node:
         found = [await ask(node.http_address, path) for path in ("/livez", "/startupz", "/readyz")]
         assert [answer.status for answer in found] == [200, 200, 503]
-        assert found[2].text == "the node waits for its cluster: no ready node has answered\n"
+        assert (
+            found[2].text == "the node waits for its cluster: no ready node has answered"
+            " (start a seed, or set bootstrap_alone to begin without one)\n"
+        )
 
 
 async def test_a_node_that_reads_its_disk_is_alive_but_not_started(

@@ -151,7 +151,7 @@ async def test_a_client_or_node_without_the_key_is_rejected_everywhere(
         ) as client:
             with pytest.raises(UnavailableError, match="cluster key"):
                 await client.kv.get("k")
-        async with Node(config("b", a, cluster_key_file=other, bootstrap_window=6.0)) as b:
+        async with Node(config("b", a, cluster_key_file=other, bootstrap_window=6.0, bootstrap_alone="on")) as b:
             await until(lambda: "no secure connection to a peer" in caplog.text)
             await until(lambda: b.engine.stats.rounds_failed > 60)  # four a second
             assert not b.engine.ready, "several bootstrap windows have passed"
@@ -384,7 +384,7 @@ async def test_a_seed_that_closes_all_connections_does_not_count_as_a_rejection(
 
     async with await asyncio.start_server(close, "127.0.0.1", 0) as proxy:
         seed = f"127.0.0.1:{proxy.sockets[0].getsockname()[1]}"
-        async with Node(config("a", join=(seed,), bootstrap_window=0.5)) as a:
+        async with Node(config("a", join=(seed,), bootstrap_window=0.5, bootstrap_alone="on")) as a:
             await a.wait_ready()
 
 

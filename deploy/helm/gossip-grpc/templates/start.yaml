@@ -7,12 +7,6 @@ metadata:
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
-  {{- if and (eq .Values.kind "StatefulSet") (eq (int .Values.replicas) 1) }}
-  GOSSIP_BOOTSTRAP_ALONE: "on"
-  {{- else }}
-  # Empty pods wait for DNS, instead of each serving as a cluster of one.
-  GOSSIP_BOOTSTRAP_ALONE: if-resolved
-  {{- end }}
   {{- if eq .Values.kind "DaemonSet" }}
   # Pods use the node on their own machine, so their instances must disappear with that machine.
   GOSSIP_FAILOVER_GRACE: "0"

@@ -15,7 +15,8 @@ from gossip_grpc.process.config.rules import AddressList
 DEFAULT_SETTINGS = {
     "cluster": "limits",  # so that workers never join a cluster of daemons by accident
     "client_listen": "127.0.0.1:0",
-    "bootstrap_window": 1.0,  # counters merge correctly after a start alone
+    "bootstrap_alone": "on",  # counters merge correctly after a start alone
+    "bootstrap_window": 1.0,
     "reap_after": 600.0,  # the nodes of machines and containers that are gone
 }
 

@@ -15,7 +15,7 @@ from gossip_grpc.gen.gossip.v1 import (
 )
 from tests.node.server.test_errors import told_by
 
-PARTITIONED = {"join": ("127.0.0.1:1",), "bootstrap_window": 0.1}
+PARTITIONED = {"join": ("127.0.0.1:1",), "bootstrap_window": 0.1, "bootstrap_alone": "on"}
 """The settings of a node that gives up on its seeds."""
 
 
