@@ -28,6 +28,8 @@ x-settings: &settings
   GOSSIP_HTTP_LISTEN: 0.0.0.0:7948
   GOSSIP_INSECURE: "on"
   GOSSIP_DATA_DIR: /data/state
+  # The three nodes share the memory of this machine.
+  GOSSIP_MAX_DATA_BYTES: 512MiB
   GOSSIP_HISTORY_PREFIXES: "*"
   GOSSIP_LOG_FORMAT: console
 

@@ -30,6 +30,8 @@ def check_capacity(status: Status, new_keys: int, added_bytes: int) -> None:
 
     if status.storage.error:
         fail(f"the real run would fail, because the disk of {status.node_id} is failing: {status.storage.error}")
+    if (use := status.limits.get("max_data_bytes")) and added_bytes > max(use.limit - (use.used or 0), 0):
+        warn(f"the real run may fail, because it needs {added_bytes:,} more bytes, and max_data_bytes leaves fewer")
     use, needed = status.limits["max_records"], new_keys + max(added_bytes, 0) // BYTES_PER_RECORD
     free = max(use.limit - (use.used or 0), 0)
     problem = f"it needs up to {needed:,} more records, and max_records leaves {free:,}"

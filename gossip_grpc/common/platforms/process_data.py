@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import mmap
+import os
 import sys
 import time
 from collections.abc import Callable
@@ -25,6 +26,32 @@ def resident_bytes() -> int:
         return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
     except OSError:
         return 0
+
+
+def memory_limit() -> int:
+    """Return the bytes that this process may use: the machine's memory, or on Linux a lower limit of the process."""
+    if sys.platform != "linux":
+        import psutil
+
+        return int(psutil.virtual_memory().total)
+    import resource
+
+    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
+    limits += [os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE, *read_cgroup_limits(Path("/"))]
+    return min(limit for limit in limits if limit > 0)
+
+
+def read_cgroup_limits(root: Path) -> list[int]:
+    """Return the memory limits of this process's control group and its ancestors, in both versions of cgroups."""
+    limits = []
+    with suppress(OSError):
+        for line in (root / "proc/self/cgroup").read_text(encoding="utf-8", errors="replace").splitlines():
+            _, controller, group = line.split(":", 2)
+            name = "memory.limit_in_bytes" if controller else "memory.max"
+            for folder in (Path(group), *Path(group).parents):
+                with suppress(OSError, ValueError):  # another controller, a hidden ancestor, or "max"
+                    limits.append(int((root / f"sys/fs/cgroup/{controller}{folder}" / name).read_bytes()))
+    return limits
 
 
 def list_threads() -> dict[str, str]:

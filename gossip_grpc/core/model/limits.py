@@ -22,7 +22,7 @@ MAX_ELEMENTS = 1_000
 """Most set elements in one call."""
 
 NEARLY_FULL_RATIO = 0.8
-"""The fraction of `max_records` at which a node warns that it will soon reject new keys."""
+"""The fraction of `max_records` or `max_data_bytes` at which a node warns that it will soon reject new keys."""
 
 MAX_TOPICS = 100
 """Most topics in one subscription."""
@@ -44,6 +44,9 @@ SERVICE_RESERVE = 50_000
 
 EVENT_RESERVE = 0.05
 """The same kind of reserve for retained events, as a fraction of `max_records`."""
+
+WINDOW_ALLOWANCE = 0.25
+"""The fraction of `max_data_bytes` up to which the windows of rate limits do not count against other data."""
 
 MAX_CLOCK_SKEW = 10.0
 """Seconds by which a node's wall clock may differ from most peers' before the node rejects TTLs and windows."""
@@ -92,6 +95,7 @@ class Limits:
     max_event_bytes: int = dataclasses.field(init=False)  # follows max_value_bytes
     max_tags_bytes: int = 8 << 10
     max_records: int = 2_000_000
+    max_data_bytes: int = 4 << 30
     max_inbound_syncs: int = 16
     max_watchers: int = 16_384
     max_receipts: int = 100_000

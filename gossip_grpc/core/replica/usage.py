@@ -1,4 +1,4 @@
-"""How many records and bytes a store holds of each data type, for `max_records`, `status` and the metrics."""
+"""How many records and bytes a store holds of each data type, for its limits, `status` and the metrics."""
 
 from __future__ import annotations
 
@@ -89,7 +89,7 @@ class _TypeTotals:
 
     def __init__(self) -> None:
         self.records = self.value_bytes = 0
-        self.extra_bytes = 0  # keys, timers and tombstones, which `max_records` does not weigh
+        self.extra_bytes = 0  # indexes, keys, timers and tombstones, which `max_records` does not weigh
 
 
 class Usage:
@@ -105,6 +105,7 @@ class Usage:
 
     def __init__(self, node_id: str, windows: ShareTables, set_keys: Sized) -> None:
         self.value_bytes = 0
+        self._other_bytes = 0  # all that the records take besides their values
         self._node_id = node_id
         self._windows = windows
         self._set_keys = set_keys
@@ -116,7 +117,10 @@ class Usage:
         data_type = data_type_of(record.kind, record.slot, record.content)
         totals = self._totals[data_type]
         is_plain = type(record.content) in PLAIN_TYPES
-        totals.extra_bytes += sign * (len(record.slot) if is_plain else self._extra_bytes_of(record, data_type))
+        extra = len(record.slot) if is_plain else self._extra_bytes_of(record, data_type)
+        extra = sign * (extra + _RECORD_OVERHEAD[data_type])
+        totals.extra_bytes += extra
+        self._other_bytes += extra
         totals.records += sign
         totals.value_bytes += size
         self.value_bytes += size
@@ -141,8 +145,10 @@ class Usage:
         """Count many new keys whose values take `size` bytes in all, faster than `count`."""
         totals = self._totals[DataType.KEYS]
         totals.records += len(records)
-        totals.extra_bytes += sum([len(record.slot) for record in records])
-        totals.extra_bytes += len(records) * _TTL_BYTES[Kind.REGISTER] if has_ttl else 0
+        overhead = _RECORD_OVERHEAD[DataType.KEYS] + has_ttl * _TTL_BYTES[Kind.REGISTER]
+        extra = len(records) * overhead + sum([len(record.slot) for record in records])
+        totals.extra_bytes += extra
+        self._other_bytes += extra
         totals.value_bytes += size
         self.value_bytes += size
 
@@ -158,12 +164,15 @@ class Usage:
         totals = self._totals[data_type]
         return totals.records + totals.value_bytes // BYTES_PER_RECORD
 
+    @property
+    def memory_bytes(self) -> int:
+        """The estimated memory of all data, to which `max_data_bytes` applies. It is the sum of `by_type`."""
+        return self.value_bytes + self._other_bytes + self._windows.memory_bytes + len(self._set_keys) * _SET_BYTES
+
     def by_type(self) -> dict[DataType, TypeUsage]:
         """The usage of every data type."""
         usage = {
-            data_type: TypeUsage(
-                totals.records, totals.records * _RECORD_OVERHEAD[data_type] + totals.extra_bytes + totals.value_bytes
-            )
+            data_type: TypeUsage(totals.records, totals.extra_bytes + totals.value_bytes)
             for data_type, totals in self._totals.items()
         }
         records, size = usage[DataType.WINDOWS]

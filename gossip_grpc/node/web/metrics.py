@@ -350,6 +350,7 @@ class _NodeCollector:
         parts = list(self._node.memory.by_part().items())
         yield _gauge("gossip_memory_bytes", "Estimated memory of the process, by part.", parts, "part")
         yield _gauge("gossip_records_limit", "The setting max_records.", self._node.limits.max_records)
+        yield _gauge("gossip_data_memory_limit_bytes", "The setting max_data_bytes.", self._node.limits.max_data_bytes)
         yield _gauge("gossip_tombstones_blocked", "Tombstones kept only for an unresponsive node.", store.purge_blocked)
         yield _counter("gossip_records_expired", "Values that have expired.", stats.expired)
         yield _counter("gossip_tombstones_purged", "Tombstones purged after their retention.", stats.purged)

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from typing import Any, Literal, get_args
 
 from gossip_grpc.common import parsing
+from gossip_grpc.common.platforms.process_data import memory_limit
 from gossip_grpc.core.members.peer_selection import SelectorKind
 from gossip_grpc.core.members.phi_accrual import DetectorSettings
 from gossip_grpc.core.model.limits import Limits, is_name
@@ -515,6 +516,14 @@ class NodeSettings:
         "killed.",
         alike=True,
     )
+    max_data_bytes: int = _setting(
+        0,
+        rule=Number(kind=int, low=0, high=1 << 50, unit="bytes"),
+        help="The most memory that the node's data may take, as `status` estimates it. 0 selects the default.",
+        trade_off="Too low: writes are rejected although memory is free. Too high: the node runs out of memory and is "
+        "killed.",
+        default="half of the process's memory limit, or of the machine's memory",
+    )
     max_watchers: int = _setting(
         _LIMITS.max_watchers,
         rule=Number(kind=int, low=0, high=100_000),
@@ -557,7 +566,10 @@ class NodeSettings:
     def limits(self) -> Limits:
         """The limits that the core enforces."""
         return Limits(
-            max_value_bytes=self.max_value_bytes, max_records=self.max_records, max_watchers=self.max_watchers
+            max_value_bytes=self.max_value_bytes,
+            max_records=self.max_records,
+            max_data_bytes=self.max_data_bytes or memory_limit() // 2,
+            max_watchers=self.max_watchers,
         )
 
     @property

@@ -17,6 +17,7 @@ from typing import Any, cast
 
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.messages import Stage
+from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.core.model.records import COUNTER_KINDS, Actor, CounterKey, Dot, Kind, Record, Sums, Window
 from gossip_grpc.core.replica.digests import Chunk, Delta
 from gossip_grpc.core.replica.store import Store
@@ -93,7 +94,7 @@ class ExpiryWorld(World):
             push_records=lambda records, *_: self.made(i, records, together=self.is_pair(records))
         )
         store = self.stores[i]
-        return store, Writes(store, cast("Any", lifecycle), cast("Any", broadcast), max_records=10**6)
+        return store, Writes(store, cast("Any", lifecycle), cast("Any", broadcast), Limits(max_records=10**6))
 
     @staticmethod
     def is_pair(records: list[Record]) -> bool:

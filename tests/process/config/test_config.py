@@ -130,6 +130,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "bootstrap_alone": ("on", "on"),
     "voter": ("off", "off"),
     "conditional_prefixes": ("shop/,locks/", ("shop/", "locks/")),
+    "max_data_bytes": ("64MiB", 64 << 20),
     "initial_voters": ("a,b", ("a", "b")),
     "retire_members": ("off", "off"),
     "selector": ("round-robin", SelectorKind.ROUND_ROBIN),
@@ -337,6 +338,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("log_format", "xml", "one of auto, json, console"),
     ("log_level", "loud", "one of debug, info, warning, error"),
     ("max_value_bytes", "4194304", "an integer from 1 to 2097152 bytes"),
+    ("max_data_bytes", "-1", "an integer from 0 to"),
     ("max_records", "0", "an integer from 1 to 1000000000"),
     ("max_watchers", "-1", "an integer from 0 to 100000"),
     ("client_acceptors", "0", "an integer from 1 to 16"),
@@ -689,8 +691,10 @@ def test_the_tls_settings_of_a_listener_must_be_complete(missing: str) -> None:
 
 
 def test_limits_reach_the_core() -> None:
-    assert Config().limits == Limits()
-    assert Config(max_records=7, max_watchers=8).limits == Limits(max_records=7, max_watchers=8)
+    assert Config(max_data_bytes=5).limits == Limits(max_data_bytes=5)
+    assert Config(max_records=7, max_watchers=8, max_data_bytes=9).limits == Limits(
+        max_records=7, max_watchers=8, max_data_bytes=9
+    )
 
 
 def test_the_knobs_of_failure_detection_reach_the_core() -> None:

@@ -46,7 +46,7 @@ class MemoryAccount:
         logs = sum(log.size + log.responses.size for log in watchers.logs)
         return {
             "baseline": self._baseline,
-            "data": sum(used.memory_bytes for used in store.usage.by_type().values()),
+            "data": store.usage.memory_bytes,
             "origins": len(store.coverage.origins()) * _BYTES_PER_ORIGIN,
             "membership": len(store.members()) * _BYTES_PER_MEMBER,
             "watches": logs + watchers.count * _BYTES_PER_WATCHER,

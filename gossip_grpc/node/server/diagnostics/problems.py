@@ -65,9 +65,9 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
     last = engine.view.scheduler.last_success
     if alive > 1 and last is not None and now - last[0] > MAX_ROUND_AGE:
         yield f"This node has completed no anti-entropy round for {now - last[0]:.0f} s."
-    share = sum(engine.store.size.values()) / node.limits.max_records
-    if share > NEARLY_FULL_RATIO:
-        yield f"{share:.0%} of max_records are in use. At the limit this node rejects new keys."
+    for name, used in (("max_records", engine.store.weight), ("max_data_bytes", engine.store.usage.memory_bytes)):
+        if (share := used / getattr(node.limits, name)) > NEARLY_FULL_RATIO:
+            yield f"{share:.0%} of {name} are in use. At the limit this node rejects new keys."
 
 
 def _unconfirmed_problems(node: RunningNode) -> Iterator[str]:

@@ -365,6 +365,7 @@ def _limit_uses(node: RunningNode) -> list[cluster_pb2.LimitUse]:
     own = engine.view.membership.own_member()
     used = {
         "max_records": sum(engine.store.size.values()),
+        "max_data_bytes": engine.store.usage.memory_bytes,
         # The limit applies separately to outgoing and incoming syncs.
         "max_inbound_syncs": max(node.driver.protocol.serving.used, engine.transfers),
         "max_watchers": node.watchers.count,
