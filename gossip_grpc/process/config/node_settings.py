@@ -49,21 +49,29 @@ def _setting(value: Any, **description: Any) -> Any:
     return dataclasses.field(default=value, metadata=metadata)
 
 
+_DAY = 86_400.0
+
 PROFILES: dict[str, dict[str, float]] = {
     "lan": {
         "gossip_interval": 1.0,
         "heartbeat_interval": 1.0,
         "acceptable_pause": 4.0,
+        "tombstone_retention": _DAY,
+        "reap_after": _DAY,
     },
     "wan": {
         "gossip_interval": 2.0,
         "heartbeat_interval": 1.0,
         "acceptable_pause": 8.0,
+        "tombstone_retention": 35 * _DAY,
+        "reap_after": 35 * _DAY,
     },
     "local": {
         "gossip_interval": 0.5,
         "heartbeat_interval": 0.1,
         "acceptable_pause": 2.0,
+        "tombstone_retention": _DAY,
+        "reap_after": _DAY,
     },
 }
 """The defaults of each profile, which explicit settings override. All profiles cover the same settings."""
@@ -378,7 +386,7 @@ class NodeSettings:
         trade_off="With on, the node reports the cluster's data as absent until it has synced.",
     )
     tombstone_retention: float = _setting(
-        86400.0,
+        _by_profile("tombstone_retention"),
         rule=Time(low=1, high=315_360_000),
         help="How long the node keeps the tombstones of deleted data. Expired data is kept for at most a minute.",
         trade_off="Too low: a node that was away for longer needs a full sync, and its changes can undo later "
@@ -418,7 +426,7 @@ class NodeSettings:
         alike=True,
     )
     reap_after: float = _setting(
-        _DETECTOR.reap_after,
+        _by_profile("reap_after"),
         rule=Time(low=1, high=315_360_000),
         help="How long a dead or departed member stays listed, counted from its last accusation or its departure.",
         trade_off="Too low: the sides of a long partition reap each other, and only seeds can reunite them. Too high: "

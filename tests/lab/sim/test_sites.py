@@ -36,7 +36,8 @@ def replay_seed(seed, timing=None):
 
 
 def test_the_profiles_are_those_of_a_node():
-    assert {name: tuple(settings.values()) for name, settings in PROFILES.items()} == PROFILE_DEFAULTS
+    timers = "gossip_interval", "heartbeat_interval", "acceptable_pause"  # a schedule has its own retention
+    assert {name: tuple(settings[one] for one in timers) for name, settings in PROFILES.items()} == PROFILE_DEFAULTS
 
 
 def test_generated_schedules_survive_formatting_and_are_connected():

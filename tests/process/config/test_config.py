@@ -733,7 +733,8 @@ def test_sources_name_the_profile_for_the_values_it_sets(tmp_path: Path) -> None
     source = "environment GOSSIP_GOSSIP_INTERVAL"
     assert (result.config.gossip_interval, result.sources["gossip_interval"]) == (3.0, source)
     assert (result.config.acceptable_pause, result.sources["acceptable_pause"]) == (8.0, "profile wan")
-    assert result.sources["reap_after"] == "default"
+    assert result.config.tombstone_retention == result.config.reap_after == 35 * 86_400
+    assert result.sources["event_retention"] == "default"
     assert loaded(flags={"profile": "lan"}).sources["acceptable_pause"] == "profile lan"
     assert loaded().sources["acceptable_pause"] == "default"
 
