@@ -81,10 +81,10 @@ def put(channel, key, timeout, durability=common_pb2.DURABILITY_DISK):
     return kv_pb2_grpc.KeyValueServiceStub(channel).Put(request, timeout=timeout)
 
 
-async def run_health(node, *options):
+async def run_health(node, *options, code=0):
     result = await asyncio.to_thread(CliRunner().invoke, root, ["health", "--address", node.client_address, *options])
-    assert result.exit_code == 0, result.output
-    return result.stdout
+    assert result.exit_code == code, result.output
+    return result.output
 
 
 @asynccontextmanager
@@ -121,13 +121,14 @@ async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_wri
             assert [(await ask(a.http_address, path)).status for path in paths] == [503, 200, 200]
             assert "gossip_disk_failing 1" in (await ask(a.http_address, "/metrics")).text
             assert (await a.status()).storage.error
-            assert await run_health(a) == "ready, but the node cannot write to its disk\n"
-            assert json.loads(await run_health(a, "--output", "json"))["disk_problem"] == "cannot write to its disk"
+            assert "it cannot write to its disk" in await run_health(a, code=3)
             with broken_disk(b, fault):
                 await b.kv.put("b", "1", durability="memory")
                 assert (await health.read()).status == SERVING
                 await next_state(states, is_ready=True, has_problem=True)
                 assert (await ask(a.http_address, "/readyz")).status == 200
+                assert await run_health(a) == "ready, but the node cannot write to its disk\n"
+                assert json.loads(await run_health(a, "--output", "json"))["disk_problem"] == "cannot write to its disk"
             assert (await health.read()).status == NOT_SERVING
         assert (await health.read()).status == SERVING
         await next_state(states, is_ready=True, has_problem=False)
