@@ -7,6 +7,8 @@ metadata:
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
+  # Serves clients with much less CPU. An image that lacks this engine uses grpcio.
+  GOSSIP_CLIENT_ENGINE: nghttp2
   {{- with ((.Values.resources).limits).memory }}
   {{- $units := dict "k" 1e3 "M" 1e6 "G" 1e9 "T" 1e12 "Ki" 1024 "Mi" 1048576 "Gi" 1073741824 "Ti" 1099511627776 }}
   {{- $unit := regexFind "[kKMGT]i?$" (toString .) }}
