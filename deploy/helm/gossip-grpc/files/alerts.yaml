@@ -180,13 +180,14 @@ groups:
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipdiskslow
       - alert: GossipRecordsNearLimit
         expr: >-
-          sum by (job, instance) (gossip_records) / on (job, instance) gossip_records_limit
-          * on (job, instance) group_left (node_id) gossip_node_info > 0.8
+          (sum by (job, instance) (gossip_records) / on (job, instance) gossip_records_limit > 0.8
+          or sum by (job, instance) (gossip_data_memory_bytes) / on (job, instance) gossip_data_memory_limit_bytes > 0.8)
+          * on (job, instance) group_left (node_id) gossip_node_info
         for: 5m
         labels: {severity: warning}
         annotations:
           summary: >-
-            {{ $labels.node_id }} ({{ $labels.instance }}) holds {{ $value | humanizePercentage }} of the records that it may
+            {{ $labels.node_id }} ({{ $labels.instance }}) holds {{ $value | humanizePercentage }} of the data that it may
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossiprecordsnearlimit
       - alert: GossipNodeSaturated
         expr: gossip_saturated * on (job, instance) group_left (node_id) gossip_node_info == 1
