@@ -51,6 +51,8 @@ spec:
           value: '1000000'
         - name: GOSSIP_CLIENT_TLS
           value: 'off'
+        - name: DEFAULT_GOSSIP_IN_MEMORY
+          value: 'on'
         - name: GOSSIP_REAP_AFTER
           value: '600'
         ports:

@@ -61,8 +61,10 @@ metadata:
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
-  # Empty pods wait for DNS, instead of each serving as a cluster of one.
-  GOSSIP_BOOTSTRAP_ALONE: if-resolved
+  # Serves clients with much less CPU. An image that lacks this engine uses grpcio.
+  GOSSIP_CLIENT_ENGINE: nghttp2
+  # Half of the memory limit. Clients, responses and syncs need the rest.
+  GOSSIP_MAX_DATA_BYTES: "1342177280"
 
 ---
 # Nodes find their peers through this Service. It includes pods that are not ready, because they need a peer to become ready.
