@@ -23,6 +23,7 @@ from bench import (
     large_values,
     latency,
     listings,
+    locks,
     machine,
     memory,
     peers,
@@ -50,6 +51,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         latency.BENCHMARK,
         updates.BENCHMARK,
         contention.BENCHMARK,
+        locks.BENCHMARK,
         stores.BENCHMARK,
         write_budget.BENCHMARK,
         # Many clients

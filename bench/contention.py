@@ -11,14 +11,12 @@ import contextlib
 import os
 import signal
 import sys
-import tempfile
 import time
-from collections.abc import AsyncIterator, Callable
+from collections.abc import Callable
 from typing import Protocol, cast
 
 import grpc
 
-from bench.cluster import Cluster
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
 from bench.results import Benchmark, Measurement, at_least, at_most, divide_by_median, repeated
@@ -63,17 +61,6 @@ class _StockClient:
         await self._channel.close()
 
 
-@contextlib.asynccontextmanager
-async def _run_voter_site() -> AsyncIterator[servers.Server]:
-    """Like `servers.etcd_leader`: the deciding member comes first."""
-    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        async with Cluster(servers.NODES, {"data_dir": f"{directory}/{{node_id}}"}, has_voters=True) as cluster:
-            deciding = (await cluster.statuses())[0].deciding_member
-            nodes = sorted(cluster.nodes, key=lambda node: node.node_id != deciding)
-            addresses = [node.client_address for node in nodes]
-            yield servers.Server(addresses[0], [node.pid for node in nodes], addresses)
-
-
 async def _time_updates(client: _Client, end: float) -> list[float]:
     seconds = []
     while (begun := time.monotonic()) < end:
@@ -116,7 +103,7 @@ async def _measure_system(who: str, server: servers.Server, connect: Callable[[s
 async def _measure() -> list[Measurement]:
     async with servers.etcd_leader() as server:
         theirs = await _measure_system(ETCD, server, EtcdClient)
-    async with _run_voter_site() as server:
+    async with servers.voter_site() as server:
         ours = await _measure_system(OURS, server, _StockClient)
     return [*ours, *theirs]
 

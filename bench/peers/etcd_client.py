@@ -1,10 +1,10 @@
-"""The few calls of etcd's gRPC API that the benchmarks of joins, listings and updates need, on grpc.aio."""
+"""The few calls of etcd's gRPC API that the benchmarks need, on grpc.aio."""
 
 from __future__ import annotations
 
 import json
 import urllib.request
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any
 
 import grpc
@@ -31,6 +31,11 @@ message_type { name: "Txn" field { name: "compare" number: 1 type_name: ".Compar
   field { name: "failure" number: 3 type_name: ".Operation" label: LABEL_REPEATED } }
 message_type { name: "TxnResponse" field { name: "succeeded" number: 2 type: TYPE_BOOL }
   field { name: "responses" number: 3 type_name: ".Result" label: LABEL_REPEATED } }
+message_type { name: "Grant" field { name: "ttl" number: 1 type: TYPE_INT64 } }
+message_type { name: "Granted" field { name: "id" number: 2 type: TYPE_INT64 } }
+message_type { name: "Revoke" field { name: "id" number: 1 type: TYPE_INT64 } }
+message_type { name: "Lock"
+  field { name: "name" number: 1 type: TYPE_BYTES } field { name: "lease" number: 2 type: TYPE_INT64 } }
 message_type { name: "Watch" field { name: "create" number: 1 type_name: ".Range" } }
 """
 _TYPES: dict[str, Any] = message_factory.GetMessages([text_format.Parse(_SCHEMA, descriptor_pb2.FileDescriptorProto())])
@@ -54,8 +59,8 @@ class EtcdClient:
     def __init__(self, address: str) -> None:
         self._channel = grpc.aio.insecure_channel(address, _OPTIONS)
 
-    async def _call(self, method: str, request: Any) -> bytes:
-        call: Any = self._channel.unary_unary(f"/etcdserverpb.KV/{method}")
+    async def _call(self, method: str, request: Any, service: str = "etcdserverpb.KV") -> bytes:
+        call: Any = self._channel.unary_unary(f"/{service}/{method}")
         response: bytes = await call(request.SerializeToString(), timeout=TIMEOUT, wait_for_ready=True)
         return response
 
@@ -75,6 +80,24 @@ class EtcdClient:
             if (response := _TYPES["TxnResponse"].FromString(raw)).succeeded:
                 return
             (pair,) = response.responses[0].range.kvs
+
+    async def create(self, key: str, value: str) -> None:
+        """Write a key in a transaction that requires its absence."""
+        compare = {"target": _COMPARE_MOD_REVISION, "key": key.encode(), "mod_revision": 0}
+        put = {"put": {"key": key.encode(), "value": value.encode()}}
+        raw = await self._call("Txn", _TYPES["Txn"](compare=[compare], success=[put]))
+        if not _TYPES["TxnResponse"].FromString(raw).succeeded:
+            raise RuntimeError(f"{key} exists")
+
+    async def read_linearizable(self, key: str) -> None:
+        await self._call("Range", _TYPES["Range"](key=key.encode()))
+
+    async def lock(self, name: str, ttl: int) -> Callable[[], Awaitable[object]]:
+        """Wait for a lock under a new lease. The result revokes that lease, which releases the lock in one call."""
+        raw = await self._call("LeaseGrant", _TYPES["Grant"](ttl=ttl), "etcdserverpb.Lease")
+        lease = _TYPES["Granted"].FromString(raw).id
+        await self._call("Lock", _TYPES["Lock"](name=name.encode(), lease=lease), "v3lockpb.Lock")
+        return lambda: self._call("LeaseRevoke", _TYPES["Revoke"](id=lease), "etcdserverpb.Lease")
 
     async def read_prefix(self, prefix: str) -> dict[str, str]:
         """Return the keys that have a prefix."""

@@ -56,6 +56,18 @@ async def gossip_grpc(engine: str = "grpcio") -> AsyncIterator[Server]:
 
 
 @contextlib.asynccontextmanager
+async def voter_site(engine: str = "grpcio") -> AsyncIterator[Server]:
+    """Three voters with disks. As in `etcd_leader`, the deciding member comes first."""
+    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
+        settings = {"data_dir": f"{directory}/{{node_id}}", "client_engine": engine}
+        async with Cluster(NODES, settings, has_voters=True) as cluster:
+            deciding = (await cluster.statuses())[0].deciding_member
+            nodes = sorted(cluster.nodes, key=lambda node: node.node_id != deciding)
+            addresses = [node.client_address for node in nodes]
+            yield Server(addresses[0], [node.pid for node in nodes], addresses)
+
+
+@contextlib.asynccontextmanager
 async def redis() -> AsyncIterator[Server]:
     """One Redis process without persistence."""
     port = find_free_port()
