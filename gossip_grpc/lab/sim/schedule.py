@@ -63,7 +63,7 @@ SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
 COPY_VERBS = ("write", "wait-for-copies", "retire")
 """The actions of copies/workload.py."""
 
-CONDITION_VERBS = ("update", "update-if", "create", "remove", "transfer")
+CONDITION_VERBS = ("update", "update-if", "create", "remove", "transfer", "read-many")
 """The actions of conditions/workload.py."""
 
 HOLD_VERB = "lock"

@@ -90,6 +90,8 @@ DIRECTED_SCHEDULES = {
     "disk-keeps-what-is-gone": "restart-after-an-overwrite",
     "grant-counts-without-data": "successor-lacks-a-stored-group",
     "restart-forgets-promise": "voter-restarts-with-a-held-group",
+    "read-not-confirmed": "deciding-member-reads-in-a-partition",
+    "wall-clock-ends-hold": "lock-under-a-fast-clock",
     "voters-change-in-one-step": "voters-shrink-in-a-partition",
 }
 """Faults that only a long or slow search of random schedules exposes, each with a directed schedule that does."""

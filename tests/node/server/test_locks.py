@@ -18,12 +18,13 @@ from gossip_grpc import (
     PermissionDeniedError,
     testing,
 )
+from gossip_grpc.client.operations.locks import wait_for_change
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.node.server.conditions import admission
 from gossip_grpc.node.server.servicers import locks
 from gossip_grpc.process.security.access import Role, format_entry
-from tests.support.nodes import agree, blocking_cluster, cluster, config, wait_until
+from tests.support.nodes import agree, blocking_cluster, cluster, config, until, wait_until
 from tests.support.processes import DEADLINE
 
 
@@ -201,3 +202,14 @@ async def test_an_overloaded_node_rejects_writes_early_but_renews_its_locks(node
     assert {(error.reason, error.may_have_taken_effect) for error in errors} == {(Reason.QUEUE_LIMIT, False)}
     assert len([entry async for entry in nodes[1].kv.list()]) == 10 - len(errors) >= 2
     assert await nodes[1].get_lock("job") is None
+
+
+async def test_a_waiter_is_woken_by_the_release(monkeypatch):
+    monkeypatch.setattr(locks, "RECHECK_INTERVAL", 2 * DEADLINE)
+    async with Node(config()) as node, asyncio.timeout(DEADLINE):
+        async with node.lock("job", ttl=60) as hold:
+            waiting = asyncio.ensure_future(node.run(wait_for_change("job", hold.token, 60, DEADLINE)))
+            await until(lambda: len(node.running.keys.log.waits))
+            released_at = asyncio.get_running_loop().time()
+        assert await waiting is None
+        assert asyncio.get_running_loop().time() < released_at + 30

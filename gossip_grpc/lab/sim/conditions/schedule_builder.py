@@ -44,7 +44,10 @@ class ScheduleBuilder:
         """Calls at random times of a period that is relative to now."""
         for _ in range(count):
             node, after = self.rng.choice(nodes or self.nodes), self.rng.randint(start, end)
-            self.add(self.pick_call(node), after)
+            self.add(call := self.pick_call(node), after)
+            if call.startswith("update ") and self.rng.random() < 0.3:
+                for delay in (150, 300, 450):  # only the third read needs no commit
+                    self.add(call.replace("update", "read-many", 1), after + delay)
 
     def pick_call(self, node: str) -> str:
         """Return a random call at a node."""

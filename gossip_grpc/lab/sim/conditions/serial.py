@@ -33,7 +33,7 @@ TTL_TOLERANCE = 0.002
 
 @dataclass(eq=False)
 class RecordedCall:
-    """One call of `Apply`, as its client saw it. `read` has the entries that its conditions name."""
+    """One call, as its client saw it. `read` has the entries that its conditions name, or its result."""
 
     label: str
     change: Change
