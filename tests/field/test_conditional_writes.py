@@ -23,11 +23,8 @@ class Writers:
         self.rejected = set()
         self.owners = defaultdict(set)
         self.errors = Counter()
+        self.count = 0
         self.is_over = False
-
-    @property
-    def count(self):
-        return sum(map(len, self.appended.values()))
 
     async def write(self, writer):
         async with AsyncClient(self.address, timeout=CALL_TIMEOUT, sessions=False) as client:
@@ -48,6 +45,7 @@ class Writers:
                 self.rejected.add(word)
         else:
             self.appended[key].add(word)
+            self.count += 1
 
     async def _claim(self, client, key, word):
         try:
@@ -83,13 +81,33 @@ async def upgrade_and_roll_back(site, writers, old):
             assert {(one.has_strict_conditions, one.has_linearizable_conditions) for one in statuses} == {(True, True)}
 
 
+async def upgrade_then_fail(site, writers, old):
+    """Without a list, the last release promised nothing about its own writes."""
+    for name in NAMES:
+        await site.nodes.stop(name)
+        await site.start(name)
+    writers.appended.clear()
+    writers.owners.clear()
+    for name in NAMES:
+        await site.wait_for_vote(name)
+    await inject_faults(site, writers, old)
+
+
+RUNS = {
+    "this release": (inject_faults, None),
+    "from declared voters and back": (upgrade_and_roll_back, {"GOSSIP_STRICT_CONDITIONS": "on"}),
+    "from guessed voters": (upgrade_then_fail, {"GOSSIP_STRICT_CONDITIONS": "on", "GOSSIP_INITIAL_VOTERS": ""}),
+    "from the defaults": (upgrade_then_fail, {"GOSSIP_INITIAL_VOTERS": ""}),
+}
+
+
 @pytest.mark.long
-@pytest.mark.parametrize("events", [inject_faults, upgrade_and_roll_back])
-async def test_no_update_is_lost_and_no_name_is_given_twice_behind_one_address(network, tmp_path, events):
-    site, old = Site(network, tmp_path), {}
-    if events is upgrade_and_roll_back:
+@pytest.mark.parametrize("run", RUNS)
+async def test_no_update_is_lost_and_no_name_is_given_twice_behind_one_address(network, tmp_path, run):
+    site, (events, mode), old = Site(network, tmp_path), RUNS[run], {}
+    if mode is not None:
         unpack(LAST, tmp_path, "gossip_grpc")
-        old = {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1", "GOSSIP_STRICT_CONDITIONS": "on"}
+        old = {"PYTHONPATH": str(tmp_path), "PYTHONSAFEPATH": "1"} | mode
     writers = Writers(site.address)
     try:
         await asyncio.gather(*(site.start(name, **old) for name in NAMES))
