@@ -21,7 +21,9 @@ allow_unsynced_option = click.option(
 
 
 @contextmanager
-def connect_to_synced_node(settings: SharedOptions, *, allow_unsynced: bool) -> Iterator[Client]:
+def connect_to_synced_node(
+    settings: SharedOptions, *, allow_unsynced: bool, remedy: str = "Use another node, or --allow-unsynced"
+) -> Iterator[Client]:
     """Yield a client of a node that is in sync, or else exit. With `allow_unsynced`, any node is the last resort."""
     with ExitStack() as stack:
         client = stack.enter_context(settings.client())
@@ -35,7 +37,7 @@ def connect_to_synced_node(settings: SharedOptions, *, allow_unsynced: bool) -> 
                     problem, chosen = "", candidate
                     break
         if problem and not allow_unsynced:
-            fail(f"{problem}, so its data may be stale. Use another node, or --allow-unsynced", code=EXIT_UNAVAILABLE)
+            fail(f"{problem}, so its data may be stale. {remedy}", code=EXIT_UNAVAILABLE)
         yield chosen
 
 

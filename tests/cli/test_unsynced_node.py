@@ -64,18 +64,19 @@ async def test_each_command_warns_once(alone: Node) -> None:
 
 
 async def test_the_backup_of_an_empty_node_is_refused(alone: Node, nightly: Path) -> None:
-    refused = await run("backup", nightly, "--force", "--allow-unsynced", at=[alone])
-    assert (refused.exit_code, PROBLEM in refused.stderr, is_untouched(nightly)) == (3, True, True)
+    refused = await run("backup", new := nightly.with_name("new.db"), "--allow-unsynced", at=[alone])
+    assert (refused.exit_code, PROBLEM in refused.stderr, new.exists()) == (3, True, False)
     async with AsyncClient(alone.client_address, retries=False) as client:
         with pytest.raises(UnavailableError, match="no data to back up"):
             await anext(client.backup())
 
 
-async def test_a_backup_comes_from_the_address_that_is_in_sync(alone: Node, nightly: Path) -> None:
+@pytest.mark.parametrize("options", [[], ["--allow-unsynced"]])
+async def test_a_backup_comes_from_the_address_that_is_in_sync(alone: Node, nightly: Path, options: list[str]) -> None:
     await alone.kv.put("flag/local", "on")
     async with Node(config()) as good:
         await good.kv.put("flag/sale", "on")
-        done = await run("backup", nightly, "--force", at=[alone, good])
+        done = await run("backup", nightly, "--force", *options, at=[alone, good])
     assert (done.stderr, keys_of(nightly)) == ("", ["flag/sale"])
 
 
@@ -90,17 +91,21 @@ async def test_a_site_that_restarts_offline_is_backed_up_only_on_request(nightly
         for command in (["backup", nightly, "--force"], ["backup", new], ["backup", "-"], ["kv", "dump"]):
             refused = await run(*command, at=[branch])
             assert (refused.exit_code, refused.stdout, "--allow-unsynced" in refused.stderr) == (3, "", True)
+        refused = await run("backup", nightly, "--force", "--allow-unsynced", at=[branch])
+        assert (refused.exit_code, "a new name" in refused.stderr) == (3, True)
         assert (is_untouched(nightly), new.exists()) == (True, False)
-        await run("backup", nightly, "--force", "--allow-unsynced", at=[branch])
+        await run("backup", new, "--force", "--allow-unsynced", at=[branch])
         assert "flag/sale" in (await run("kv", "dump", "--allow-unsynced", at=[branch])).stdout
-    assert keys_of(nightly) == ["flag/sale"]
+    assert keys_of(new) == ["flag/sale"]
 
 
-async def test_a_database_that_was_damaged_under_its_node_replaces_no_backup(nightly: Path, tmp_path: Path) -> None:
+async def test_a_database_that_was_damaged_under_its_node_gives_no_backup(nightly: Path, tmp_path: Path) -> None:
     database = tmp_path / "a" / "state.db"
     async with Node(config(data_dir=str(database.parent))) as node:
         await node.kv.put("flag/sale", "on")
         with closing(sqlite3.connect(database)) as connection, connection:
             connection.execute("UPDATE records SET value = 'oo' WHERE key = 'flag/sale'")
-        refused = await run("backup", nightly, "--force", at=[node])
-    assert (refused.exit_code != 0, "is damaged" in refused.stderr, is_untouched(nightly)) == (True, True, True)
+        for target in (nightly, "-"):
+            refused = await run("backup", target, "--force", at=[node])
+            assert (refused.exit_code, "is damaged" in refused.stderr, refused.stdout) == (3, True, "")
+    assert is_untouched(nightly)

@@ -66,17 +66,32 @@ def copy_database(source: Path) -> Path:
     """Take a consistent copy of a database that is in use. Returns the path of the copy.
 
     Raises:
-        LocalError: the copy cannot be written.
+        LocalError: the copy cannot be written, or is damaged.
     """
-    with (
-        _temporary_file(_choose_copy_directory(source)) as target,
-        contextlib.closing(sqlite3.connect(source, isolation_level=None, timeout=10)) as original,
-        contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy,
-    ):
-        original.backup(copy)  # in one step, since a commit between steps would restart the backup
-        files.set_journal_mode(copy, "delete")  # a single file, without a write-ahead log
-        remove_log_marker(copy)
+    with _temporary_file(_choose_copy_directory(source)) as target:
+        with (
+            contextlib.closing(sqlite3.connect(source, isolation_level=None, timeout=10)) as original,
+            contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy,
+        ):
+            original.backup(copy)  # in one step, since a commit between steps would restart the backup
+            files.set_journal_mode(copy, "delete")  # a single file, without a write-ahead log
+            remove_log_marker(copy)
+        _verify_copy(target)
         return target
+
+
+def _verify_copy(copy: Path) -> None:
+    """Fail if the database has been damaged since the node's start, which is the only time that the node reads it."""
+    try:
+        files.check_database(copy, "FILE")
+    except ConfigError as error:
+        problem = error.problem if isinstance(error, files.UnusableDatabaseError) else str(error)
+        raise LocalError(
+            f"{problem.replace(f'FILE: {copy}', 'the copy of the database')}, so there is no backup. Use another node, "
+            f"and replace the disk of this one. If it is the only node, move its {files.DATABASE} away while it runs, "
+            "so that it makes the backup from its memory",
+            reason=Reason.DISK_FAILED,
+        ) from error
 
 
 def write_snapshot(cluster: str, changes: DiskChanges, wall_offset: float) -> Path:

@@ -508,7 +508,7 @@ class Storage:
         """Write a consistent copy of the database, and return its path. The caller must delete the copy.
 
         Raises:
-            LocalError: the copy cannot be written.
+            LocalError: the copy cannot be written, or is damaged.
         """
         await self.wait_saved(self._ticket)
         return await asyncio.to_thread(backups.copy_database, self._directory.database)
