@@ -291,12 +291,12 @@ class PrefixList:
     def check(self, value: object) -> object:
         """Accept a text with several prefixes, or a list. Reject patterns, which would match nothing.
 
-        An item of a list may have spaces and semicolons. It is still split at commas.
+        An item of a list may have spaces and semicolons. None has a comma, at which voters join theirs.
         """
         if not isinstance(value, str | list | tuple):
             raise ValueError(f"its type is {type(value).__name__}")
         texts = _split_prefixes(value) if isinstance(value, str) else value
-        prefixes = [parsing.unquote(part) for text in texts for part in re.split(r"[,\n]", _require_string(text))]
+        prefixes = [parsing.unquote(_require_string(text)) for text in texts]
         if not isinstance(value, str) and "" in value:
             raise ValueError("a prefix is empty")
         for prefix in prefixes:
@@ -304,6 +304,10 @@ class PrefixList:
                 raise ValueError(f"{format_value(prefix)} is not printable text")
             if prefix != "*" and ("*" in prefix or prefix.startswith("[")):
                 raise ValueError(f"{format_value(prefix)} is a pattern or a list, and not a prefix")
+            if "," in prefix:
+                raise ValueError(
+                    f"{format_value(prefix)} has a comma; make each prefix an item, or end this one before the comma"
+                )
         return tuple(dict.fromkeys(filter(None, prefixes)))
 
     def from_flags(self, flags: Iterable[str]) -> object:
@@ -314,7 +318,7 @@ class PrefixList:
 def _split_prefixes(text: str) -> list[str]:
     """Split a list, except at a space after a word: "my flags/" is one prefix, and gets a warning."""
     parts: list[str] = []
-    for item in re.split(r"[,\n]", parsing.unquote(text)):
+    for item in re.findall(r"""\s*(?:"[^"]*"|'[^']*')\s*(?=,|$)|[^,\n]+""", parsing.unquote(text)):
         is_quoted = parsing.unquote(item) != item.strip()
         parts += [item] if is_quoted else re.split(r"[;\t]|(?<![\w ]) +", item)
     return [prefix for part in parts if (prefix := parsing.unquote(part))]

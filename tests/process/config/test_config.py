@@ -311,6 +311,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("tags", "k=\udcff", "not printable"),
     ("tags", '{"k": ', "it is not a valid JSON object"),
     ("history_prefixes", "users/*", "'users/*' is a pattern or a list, and not a prefix"),
+    ("history_prefixes", 'flags/, "Acme, Inc./"', "'Acme, Inc./' has a comma"),
     ("history_max_bytes", "1KiB", "an integer from 1048576 to"),
     ("history_retention", "0", "a number from 1 to"),
     ("max_watchers", "-1", "an integer from 0 to 100000"),
@@ -821,6 +822,12 @@ def test_every_list_takes_the_documented_spellings(tmp_path: Path, name: str) ->
 def test_a_prefix_with_a_space_stays_one_and_gets_a_warning(tmp_path: Path, given: str) -> None:
     result = loaded(file=toml(tmp_path, f"history_prefixes = {given}"))
     assert (result.config.history_prefixes, "as one prefix" in result.warnings[0]) == (("my flags/",), True)
+
+
+@pytest.mark.parametrize("name", ["history_prefixes", "conditional_prefixes"])
+def test_an_item_of_a_list_is_not_split_into_other_prefixes(tmp_path: Path, name: str) -> None:
+    with pytest.raises(ConfigError, match="'a,b/' has a comma"):
+        loaded(file=toml(tmp_path, f'{name} = ["flags/", "a,b/"]'))
 
 
 @pytest.mark.parametrize("prefix", ["Acme Inc. users/", "tenant;7/"])
