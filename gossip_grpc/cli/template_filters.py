@@ -37,6 +37,10 @@ def nginx(value: object) -> str:
 def haproxy(value: object, *, log_format: bool = True) -> str:
     """Quote one argument. In a log format, such as a header's value, `%` would start an expression."""
     text = _as_text(value).translate(_HAPROXY_ESCAPES)
+    if not text:  # HAProxy would take '' for the end of the line, and drop a condition or further patterns
+        if not log_format:
+            raise ValueError("a value is empty, which HAProxy cannot take as an argument; leave it out with {% if %}")
+        return "'%[str()]'"
     return f"'{text.replace('%', '%%') if log_format else text}'"
 
 

@@ -68,16 +68,24 @@ async def test_nginx_gets_each_text(tmp_path):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("argument", ["lf-string {{ one | haproxy }}", "string {{ one | haproxy(log_format=false) }}"])
-async def test_haproxy_gets_each_text(tmp_path, argument):
+@pytest.mark.parametrize(
+    ("argument", "values"),
+    [("lf-string {{ one | haproxy }}", ["", *VALUES]), ("string {{ one | haproxy(log_format=false) }}", VALUES)],
+)
+async def test_haproxy_gets_each_text(tmp_path, argument, values):
     require_tools("haproxy")
     [address] = free_ports(1)
     rule = f"http-request return status 200 content-type text/plain {argument} if {{ path /{{{{ loop.index0 }}}} }}"
-    rules = render(tmp_path, f"{{% for one in values %}}{rule}\n{{% endfor %}}")
+    rules = render(tmp_path, f"{{% for one in values %}}{rule}\n{{% endfor %}}", values)
     head = f"global\nmaxconn 10\nfrontend texts\nmode http\ntimeout client 1m\nbind {address}\n"
     (tmp_path / "haproxy.cfg").write_bytes((head + rules).encode())
     async with run_program("haproxy", "-f", str(tmp_path / "haproxy.cfg")):
-        assert [body for body, _ in await fetch_all(address, len(VALUES))] == VALUES
+        assert [body for body, _ in await fetch_all(address, len(values))] == values
+
+
+def test_an_empty_argument_does_not_end_a_line_of_haproxy(tmp_path):
+    with pytest.raises(ValueError, match="a value is empty"):
+        render(tmp_path, "acl banned hdr(user) {{ '' | haproxy(log_format=false) }} mallory")
 
 
 @pytest.mark.long
