@@ -63,6 +63,14 @@ async def test_each_command_warns_once(alone: Node) -> None:
         assert (PROBLEM in output, output.count("Warning:") <= 1) == (True, True), f"{command}: {output}"
 
 
+async def test_a_restart_does_not_make_a_node_that_has_never_synced_serve(tmp_path: Path) -> None:
+    for _ in range(2):
+        node = without_seeds(bootstrap_alone="off", data_dir=str(tmp_path))
+        async with node, AsyncClient(node.client_address, retries=False) as client:
+            with pytest.raises(UnavailableError, match=PROBLEM):
+                await client.kv.get("flag/sale", default=None)
+
+
 async def test_the_backup_of_an_empty_node_is_refused(alone: Node, nightly: Path) -> None:
     refused = await run("backup", new := nightly.with_name("new.db"), "--allow-unsynced", at=[alone])
     assert (refused.exit_code, PROBLEM in refused.stderr, new.exists()) == (3, True, False)

@@ -84,7 +84,8 @@ class SessionWaits:
         Raises:
             NotReadyError: the node is still joining.
         """
-        if not self._engine.ready and not self._store.origin.generation:
+        # A disk is not enough: the node may have been stopped before or during its first sync.
+        if not self._engine.ready and self._engine.view.lifecycle.former_run is None:
             raise self._engine.view.lifecycle.not_ready_error()
 
     async def wait_for_session(self, request: Any, context: Any, *, is_stream: bool = False) -> None:
