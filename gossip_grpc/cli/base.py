@@ -419,7 +419,7 @@ class Command(click.Command):
 def _reject_empty_arguments(ctx: click.Context, args: list[str]) -> None:
     """Reject an empty name or selector. It usually comes from an unset shell variable, and must never mean "all".
 
-    This concerns the commands that read a cluster's data. An empty flag of a node turns a setting off.
+    This concerns the commands that read a cluster's data. The flags of a node have the rules of its settings.
     """
     if "" not in args and not any(arg.endswith("=") for arg in args):
         return

@@ -17,6 +17,7 @@ from gossip_grpc.process.config import ineffective
 from gossip_grpc.process.config.cross_checks import complete_and_check
 from gossip_grpc.process.config.node_settings import PREFIX, PROFILES, SETTINGS, ByProfile, NodeSettings, defaults
 from gossip_grpc.process.config.rules import (
+    FilePath,
     expand_home,
     format_value,
     likely_mistake,
@@ -164,7 +165,10 @@ class _GivenValues:
             setting = SETTINGS.get(name)
             if setting is None or not setting.flag:
                 raise TypeError(f"there is no flag for {name!r}")
-            if given not in (None, (), []):
+            if isinstance(setting.rule, FilePath) and isinstance(given, str) and not parsing.unquote(given):
+                # An unset shell variable would otherwise start the node without its access file or its keys.
+                self._problems.append(f"{name} (flag {setting.flag}): it is empty; name a file, or omit the flag")
+            elif given not in (None, (), []):
                 convert = getattr(setting.rule, "from_flags", None) if isinstance(given, list | tuple) else None
                 self.set_value(name, f"flag {setting.flag}", given, convert or setting.rule.check)
 
@@ -246,7 +250,7 @@ def load(
     _raise_problems(problems)
     config = Config(**values)
     if is_daemon and not config.data_dir and config.in_memory == "off":
-        config = replace(config, data_dir=str(Path(DEFAULT_DATA_ROOT, config.node_id)))
+        config = replace(config, data_dir=_name_default_directory(config.node_id))
     by_profile = _find_profile_sources(config.profile, sources)
     return Loaded(
         config,
@@ -254,6 +258,12 @@ def load(
         ignored,
         (*suspicious, *collected.list_ineffective(environ)),
     )
+
+
+def _name_default_directory(node_id: str) -> str:
+    if node_id in (".", ".."):
+        raise ConfigError(f"node_id {node_id!r} cannot name a directory; pass --data-dir, or change the ID")
+    return str(Path(DEFAULT_DATA_ROOT, node_id))
 
 
 def _drop_overridden_storage(values: dict[str, Any], sources: dict[str, str]) -> None:

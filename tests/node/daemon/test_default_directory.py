@@ -56,3 +56,8 @@ def test_a_directory_that_cannot_be_made_names_both_flags(tmp_path):
     (tmp_path / "gossip-data").touch()
     with pytest.raises(ConfigError, match=r"--data-dir.*--in-memory"):
         Directory(tmp_path / "gossip-data" / "a").lock()
+
+
+def test_the_default_directory_is_never_outside_its_folder():
+    with pytest.raises(ConfigError, match="cannot name a directory"):
+        load(flags={"node_id": ".."}, environ={}, file=None, is_daemon=True)

@@ -830,6 +830,12 @@ def test_an_item_of_a_list_is_not_split_into_other_prefixes(tmp_path: Path, name
         loaded(file=toml(tmp_path, f'{name} = ["flags/", "a,b/"]'))
 
 
+@pytest.mark.parametrize("name", ["access_file", "cluster_key_file", "client_tls_ca"])
+def test_an_empty_flag_does_not_start_a_node_without_its_file(name: str) -> None:
+    with pytest.raises(ConfigError, match=rf"{name} \(flag --[a-z-]+\): it is empty"):
+        loaded({name: ""})
+
+
 @pytest.mark.parametrize("prefix", ["Acme Inc. users/", "tenant;7/"])
 def test_a_quoted_prefix_among_others_stays_one(prefix: str) -> None:
     text = f'flags/, "{prefix}"'
