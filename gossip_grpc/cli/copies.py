@@ -10,6 +10,7 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import (
+    EMPTY_ARGUMENT,
     EXIT_UNAVAILABLE,
     CaseInsensitiveChoice,
     Command,
@@ -52,6 +53,8 @@ def wait_for_copies(settings: SharedOptions, nodes: int, other_site: bool, zone:
     """
     from gossip_grpc.client.operations.copies import DEFAULT_COPY_TIMEOUT  # noqa: PLC0415 - imports gRPC
 
+    if settings.session is not None and not settings.session.to_bytes():  # the wait would confirm nothing
+        raise click.BadParameter(EMPTY_ARGUMENT, param_hint="'--session'")
     seconds = settings.timeout or DEFAULT_COPY_TIMEOUT
     with settings.client() as client:
         is_ambiguous = settings.session is None and len(client.addresses) > 1

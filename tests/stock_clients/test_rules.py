@@ -73,7 +73,7 @@ async def test_no_command_takes_an_empty_name_or_selector(node):
     lines = list(list_text_parameters(root))
     assert ["query", "ask", "--tag", ""] in lines
     lines += [["kv", "list", "--separator="], ["members", "--tag", " "], ["service", "resolve", "a", "--tag=,"]]
-    for line in lines:
+    for line in [*lines, ["wait-for-copies", "--session", ""]]:
         done = await run(node, *line)
         assert (done.exit_code, "it is empty" in done.stderr) == (2, True), (line, done.output)
 

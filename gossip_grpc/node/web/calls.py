@@ -271,6 +271,7 @@ class JsonCalls:
             self._methods.admit(method, caller)
             if _is_write(method.name):
                 _check_unconditional(exchange, method.name)
+            _check_no_query(exchange, method.name)
         except ProtocolError as error:
             await self.reject(exchange, error, is_counted=True)
             return
@@ -559,6 +560,12 @@ def _check_unconditional(exchange: HttpExchange, method: str) -> None:
     for name, _ in parse_qsl(exchange.query):
         if is_condition_name(name):
             raise LocalError(f"the query parameter {name[:80]} {UNSUPPORTED_CONDITION}")
+
+
+def _check_no_query(exchange: HttpExchange, method: str) -> None:
+    """Reject a query, which has no effect: `Put?ttl=30s` would store a permanent key."""
+    if exchange.query and not method.startswith("/gossip.v1.CounterService/"):  # see `_check_unconditional`
+        raise LocalError("the URL has a query, which a call cannot read; put all fields into the body")
 
 
 def _check_encoding(headers: Mapping[str, str], form: _WireFormat) -> None:

@@ -37,6 +37,7 @@ _SELECTORS = frozenset(
         "gossip.v1.QueryServiceAskRequest.tags",
         "gossip.v1.DiscoveryServiceListRequest.service",
         "gossip.v1.DiscoveryServiceWatchRequest.service",
+        "gossip.v1.ClusterServiceWaitForCopiesRequest.session",
     }
 )
 """The fields that select everything if they are absent. Only JSON can tell an empty one from that."""

@@ -107,6 +107,21 @@ async def test_apply_rejects_an_unknown_field_that_may_be_meant_as_a_condition(n
     assert await node.kv.get("a", default=None) is None
 
 
+async def test_a_field_in_the_query_is_rejected(node: Node) -> None:
+    responses = [
+        await call(node, f"{KV}/Put?ttl=30s", {"key": "temporary", "value": {"text": "b"}}),
+        await call(node, f"{KV}/List?prefix=cache/", {}),
+    ]
+    assert {(response.status, "into the body" in response.text) for response in responses} == {(400, True)}
+    assert await node.kv.get("temporary", default=None) is None
+
+
+@pytest.mark.parametrize("session", ["", {}, None])
+async def test_a_wait_for_an_empty_session_is_rejected(node: Node, session: object) -> None:
+    response = await call(node, "/gossip.v1.ClusterService/WaitForCopies", {"session": session})
+    assert (response.status, "session is empty" in response.text) == (400, True)
+
+
 async def test_a_counter_ignores_the_conditions_of_a_browser_that_a_proxy_passes_on(node: Node) -> None:
     await call(node, "/gossip.v1.CounterService/Add?cas=1", {"key": "views", "amount": 1}, if_none_match='"7"')
     assert await node.counter.get("views") == 1
