@@ -22,6 +22,8 @@ MAX_MAP_BYTES = 256 << 20
 _MAX_ENTRY_LINES = 100
 """Lines in one JSON entry. The limit matters because an entry is parsed again at each line that may end it."""
 
+_EXPIRY_COLUMN = re.compile(r"(?<![a-z])(?:ttl|expir)")
+
 _MAX_HEADER_LINE = 100
 _NOT_TEXT = re.compile("[\0\udc80-\udcff]")
 _SEPARATOR = re.compile(r"[\s,]*")
@@ -192,6 +194,10 @@ class CsvFile(EntryFile):
 
     def _check_columns(self, header: list[str]) -> None:
         for name in filter(None, header):
+            if name not in FIELDS and _EXPIRY_COLUMN.search(name) and not {"ttl", "expires_at"} & set(header):
+                raise ValueError(
+                    f"the CSV column {name!r} is unknown, so no key would expire; name it ttl or expires_at"
+                )
             if name not in FIELDS:
                 self.warn_once(f"the CSV column {name!r}", f"is ignored; the known ones are {', '.join(FIELDS)}")
             elif header.count(name) > 1:

@@ -55,6 +55,12 @@ async def test_the_option_overrides_the_extension(node, tmp_path):
     assert await read_all(node) == {"a": "on"}
 
 
+@pytest.mark.parametrize("column", ["Expires", "TTL (s)", "ttl_seconds"])
+async def test_a_misnamed_expiry_stores_no_permanent_key(node, column):
+    done = await load(node, f"key,value,{column}", "a,on,30", options="--format csv")
+    assert (done.exit_code, "name it ttl or expires_at" in done.stderr, await read_all(node)) == (2, True, {})
+
+
 async def test_an_unknown_column_gets_a_warning(node):
     done = await load(node, "value,note,key", "on,why,a", options="--format csv")
     assert ("'note' is ignored" in done.stderr, await read_all(node)) == (True, {"a": "on"})
