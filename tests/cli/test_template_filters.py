@@ -24,8 +24,11 @@ VALUES = sample_texts(200)
 
 
 def render(folder, template, values=VALUES):
-    (source := folder / "in.j2").write_text(template)
-    return compile_template(source, [])(values=values)
+    def get_values():
+        return values
+
+    (source := folder / "in.j2").write_text("{% set values = get_values() %}" + template)
+    return compile_template(source, [get_values])()
 
 
 def fetch(address, path):
