@@ -7,6 +7,7 @@ import logging
 import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
+from dataclasses import replace
 from typing import Any
 
 import grpc
@@ -27,6 +28,7 @@ from tests.support import networks
 from tests.support.nodes import until
 from tests.support.processes import DEADLINE
 from tests.support.timing import shorten
+from tests.support.work import count_work
 
 
 @asynccontextmanager
@@ -186,6 +188,24 @@ async def test_out_of_sync_missing_instances_stay_while_new_and_draining_ones_ar
         catalog.apply_report(report)
         assert served_ports(catalog) == expected
     await until(lambda: served_ports(catalog) == {2, 5})
+
+
+async def test_an_update_rebuilds_only_the_service_that_has_changed() -> None:
+    def count(others):
+        catalog, first, second = (
+            EndpointCatalog(lambda: None),
+            *(make_report(SyncStatus.IN_SYNC, 5, port) for port in (1, 2)),
+        )
+        unchanged = [replace(first[0], service=f"other{number}") for number in range(others)]
+        for report in first, second:
+            report.extend(unchanged)
+            catalog.take_changes()
+            with count_work() as work:
+                catalog.apply_report(report)
+        assert (served_ports(catalog), catalog.take_changes()) == ({2}, {"web"})
+        return work.lines
+
+    assert count(1_000) < 1.2 * count(10)
 
 
 async def test_the_instances_of_a_long_dead_member_do_not_return(monkeypatch: pytest.MonkeyPatch) -> None:
