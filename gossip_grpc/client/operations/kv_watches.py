@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import Any, cast
+
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
     DEFAULT_RECONNECT,
@@ -49,21 +51,25 @@ def watch_entries(
     )
 
 
+class _UnfrozenEvent:
+    """Has the layout of `KeyValueEvent`, and becomes one once it is filled in, which avoids its slow constructor."""
+
+    __slots__ = KeyValueEvent.__slots__
+
+
 def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEvent:
-    return KeyValueEvent(
-        kind=_read_kv_kind(response.kind),
-        key=response.key,
-        entry=read_entry(response.entry) if response.HasField("entry") else None,
-        old_value=read_value(response.old_value) if response.HasField("old_value") else None,
-        dot=read_dot(response.dot) if response.HasField("dot") else None,
-        clock=response.clock,
-        token=response.resume_token,
-        cause=response.cause,
-        happened_at=read_time(response, "observe_time"),
-        sync=read_sync(response),
-        old_value_omitted=response.old_value_omitted,
-        batch_continues=response.batch_continues,
-    )
+    event: Any = _UnfrozenEvent()
+    has = response.HasField
+    event.kind = kind = _read_kv_kind(response.kind)
+    event.key, event.clock = response.key, response.clock
+    event.token, event.cause = response.resume_token, response.cause
+    event.entry = entry = read_entry(response.entry) if has("entry") else None
+    event.old_value = read_value(response.old_value) if has("old_value") else None
+    event.dot = None if not has("dot") else entry.dot if entry and kind == "snapshot" else read_dot(response.dot)
+    event.happened_at, event.sync = read_time(response, "observe_time"), read_sync(response)
+    event.old_value_omitted, event.batch_continues = response.old_value_omitted, response.batch_continues
+    event.__class__ = KeyValueEvent
+    return cast("KeyValueEvent", event)
 
 
 def _reset_entries(cause: str) -> KeyValueEvent:
