@@ -124,6 +124,29 @@ spec:
         seccompProfile:
           type: RuntimeDefault
       terminationGracePeriodSeconds: 30
+      # Kubernetes creates a hostPath for root, and does not apply fsGroup to it.
+      initContainers:
+        - name: share-volume
+          image: localhost/gossip-grpc:0.11.0
+          imagePullPolicy: IfNotPresent
+          command: [/usr/lib/gossip-grpc/bin/python, -c, "import os; os.chown('/data', 0, os.getgid()); os.chmod('/data', 0o770)"]
+          resources:
+            limits:
+              memory: 2560Mi
+            requests:
+              cpu: 100m
+              memory: 256Mi
+          securityContext:
+            allowPrivilegeEscalation: false
+            capabilities:
+              drop:
+              - ALL
+            readOnlyRootFilesystem: true
+            runAsGroup: 65532
+            runAsNonRoot: false
+            runAsUser: 0
+          volumeMounts:
+            - {name: data, mountPath: /data}
       containers:
         - name: node
           image: localhost/gossip-grpc:0.11.0
@@ -159,7 +182,7 @@ spec:
             - name: GOSSIP_ADVERTISE
               value: $(POD_IP)
             - name: GOSSIP_DATA_DIR
-              value: /data/state
+              value: /data/$(GOSSIP_NODE_ID)
             - name: GOSSIP_MAX_RECORDS
               value: "1000000"
           ports:
@@ -211,7 +234,7 @@ spec:
         - name: gossip-tmp
           emptyDir: {}
         - name: data
-          emptyDir: {}
+          hostPath: {path: /var/lib/gossip-grpc-pods/default/gossip-grpc, type: DirectoryOrCreate}
         - name: security
           projected:
             defaultMode: 0440
