@@ -39,6 +39,7 @@ const hasSameValue = (a, b) => JSON.stringify(a?.value) === JSON.stringify(b?.va
 // sent once `signal` has aborted.
 async function changeKey(key, seen, verb, change, signal) {
   let mayBind = false;
+  let isWaived = false;
   for (;;) {
     const current = await readEntry(key, signal);
     if (!hasSameValue(current, seen)) {
@@ -55,8 +56,17 @@ async function changeKey(key, seen, verb, change, signal) {
       if (!mayBind) return false;
       continue; // the value may have changed during the question
     }
-    const result = await tryChange(key, current, put);
-    if (result) return result;
+    // Only this node can bind a value to itself.
+    if (isWaived || put?.nodeBound) return call("KeyValue", put ? "Put" : "Delete", { key, ...put, expireTime: undefined });
+    const conditions = [current ? { key, dot: current.dot } : { key, absent: true }];
+    try {
+      return await call("KeyValue", "Apply", { conditions, ...(put ? { puts: [{ key, ...put, nodeBound: undefined }] } : { deletes: [key] }) });
+    } catch (error) {
+      // After the question the key is read again, because its value and its time to live may have changed meanwhile.
+      const risk = "Without the check, a change that somebody else has just made can be overwritten.";
+      isWaived = error.reason === "NO_VOTERS" && (await confirm(`${quoted(key)} cannot be checked`, "Write without the check", error.message, risk));
+      if (!isWaived && error.reason !== "CONDITION_FAILED") throw error;
+    }
   }
 }
 
@@ -65,23 +75,6 @@ async function mayRebind({ key, dot }, signal) {
   const [owner, { nodeId }] = [dot.origin.nodeId, await call("Cluster", "GetStatus", {}, signal)];
   const effect = `Saving binds it to ${nodeId} instead, so it stays when ${owner} stops. To avoid that, edit it in the web UI of ${owner}.`;
   return owner === nodeId || confirm(`${quoted(key)} is bound to the node ${owner}`, `Bind to ${nodeId}`, effect);
-}
-
-// Returns false if the key no longer has the entry `current`.
-async function tryChange(key, current, put) {
-  const writeUnchecked = () => call("KeyValue", put ? "Put" : "Delete", { key, ...put, expireTime: undefined });
-  if (put?.nodeBound) return writeUnchecked(); // only this node can bind a value to itself
-  const conditions = [current ? { key, dot: current.dot } : { key, absent: true }];
-  try {
-    return await call("KeyValue", "Apply", { conditions, ...(put ? { puts: [{ key, ...put, nodeBound: undefined }] } : { deletes: [key] }) });
-  } catch (error) {
-    if (error.reason === "CONDITION_FAILED") return false;
-    const risk = "Without the check, a change that somebody else has just made can be overwritten.";
-    if (error.reason === "NO_VOTERS" && (await confirm(`${quoted(key)} cannot be checked`, "Write without the check", error.message, risk))) {
-      return writeUnchecked();
-    }
-    throw error;
-  }
 }
 
 // The fields of a put that end when an entry or a version ends.

@@ -7,6 +7,7 @@ import { Counters, Keys, Sets } from "./data.js";
 import { dialog } from "./dialog.js";
 import { h, show as fill } from "./dom.js";
 import { Events } from "./events.js";
+import { Locks } from "./locks.js";
 import { Members } from "./members.js";
 import { readRoute, savePosition } from "./route.js";
 import { Catalog, Instances, Services } from "./services.js";
@@ -26,6 +27,7 @@ const VIEWS = {
   keys: () => new Keys(),
   counters: () => new Counters(),
   sets: () => new Sets(),
+  locks: () => new Locks(),
   events: () => new Events(),
 };
 
