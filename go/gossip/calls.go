@@ -82,13 +82,26 @@ func checkEncoding(request proto.Message) error {
 
 // Reason returns the reason of a node's error, such as "KEY_NOT_FOUND". It is empty if the error comes from gRPC or a
 // proxy.
-func Reason(err error) string {
+func Reason(err error) string { return findErrorInfo(err).GetReason() }
+
+func findErrorInfo(err error) *errdetails.ErrorInfo {
 	for _, detail := range status.Convert(err).Details() {
 		if info, ok := detail.(*errdetails.ErrorInfo); ok && info.Domain == "gossip-grpc" {
-			return info.Reason
+			return info
 		}
 	}
-	return ""
+	return nil
+}
+
+// newError returns an error that the client has found by itself, in the form of a node's error.
+func newError(code codes.Code, reason, format string, arguments ...any) error {
+	failure, _ := status.Newf(code, "gossip: "+format, arguments...).WithDetails(&errdetails.ErrorInfo{Domain: "gossip-grpc", Reason: reason})
+	return failure.Err()
+}
+
+// isForwarded reports whether a node passes a method on to the deciding member, whose role another member can take over.
+func isForwarded(method string) bool {
+	return strings.HasPrefix(method, "/gossip.v1.KeyValueService/") || strings.HasPrefix(method, "/gossip.v1.LockService/")
 }
 
 // repeatable allows the retry of a limiter's call, because a hit that counts twice does less harm than a failure.
@@ -154,7 +167,7 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 			err = status.Errorf(codes.Unavailable, "gossip: %s: %s", l.address, status.Convert(err).Message())
 		}
 		isInDoubt = isInDoubt || rule != gossipv1.Retry_RETRY_READ_ONLY && reached.Addr != nil && MayHaveTakenEffect(err)
-		if method != gossipv1.KeyValueService_Apply_FullMethodName && Reason(err) == "MEMBER_UNREACHABLE" {
+		if !isForwarded(method) && Reason(err) == "MEMBER_UNREACHABLE" {
 			return err // the result that the caller has asked for, as with Ping
 		}
 		isRejected := c.reportFailure(l, err)

@@ -122,7 +122,7 @@ func TestStreamsAndAnswersSurviveTheConnectionAgeBehindOneAddress(t *testing.T) 
 	stubWatch := must(client.KV.Watch(bounded(t), &gossipv1.KeyValueServiceWatchRequest{Prefix: "flags/"}))
 	go client.Respond(t.Context(), "ping", func(context.Context, []byte) ([]byte, error) { return nil, nil })
 	isAnswered := func() bool {
-		return must(operator.Ask(bounded(t), &gossip.Query{Name: "ping", NodeIds: []string{"a"}}, nil)).OK
+		return must(operator.Ask(bounded(t), &gossip.Query{Name: "ping"}, nil, gossip.OnNodes("a"))).OK
 	}
 	eventually(t, func() bool { return p.countAt(a) == 1 && isAnswered() })
 	balancer.setNodes(b)

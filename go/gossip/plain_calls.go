@@ -16,7 +16,11 @@ func Text(text string) *gossipv1.Value {
 	return &gossipv1.Value{Kind: &gossipv1.Value_Text{Text: text}}
 }
 
-// PutOption is an option of Put, PutBytes and Create.
+func binary(data []byte) *gossipv1.Value {
+	return &gossipv1.Value{Kind: &gossipv1.Value_Data{Data: data}}
+}
+
+// PutOption is an option of Put, PutBytes, Create, Update and Apply.
 type PutOption func(*putOptions)
 
 type putOptions struct{ ttl *durationpb.Duration }
@@ -40,13 +44,21 @@ func applyOptions[T any, Option ~func(*T)](options []Option) (result T) {
 }
 
 // Get returns a key's value at the connected node, and whether it has one. A binary value is returned as its bytes.
-func (c *Client) Get(ctx context.Context, key string) (value string, found bool, err error) {
+func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (value string, found bool, err error) {
+	entry, err := c.getEntry(ctx, key, options...)
+	return entry.GetValue().GetText() + string(entry.GetValue().GetData()), entry != nil, err
+}
+
+func (c *Client) getEntry(ctx context.Context, key string, options ...ReadOption) (*gossipv1.Entry, error) {
+	if applyOptions(options).isLinearizable { // a node of the last release would ignore the option in Get
+		entries, err := c.GetMany(ctx, []string{key}, options...)
+		return entries[key], err
+	}
 	response, err := c.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: key})
 	if Reason(err) == "KEY_NOT_FOUND" {
-		return "", false, nil
+		return nil, nil
 	}
-	stored := response.GetEntry().GetValue()
-	return stored.GetText() + string(stored.GetData()), err == nil, err
+	return response.GetEntry(), err
 }
 
 // Put writes a key unconditionally. The text must be valid UTF-8.
@@ -56,7 +68,7 @@ func (c *Client) Put(ctx context.Context, key, text string, options ...PutOption
 
 // PutBytes is like Put, with a binary value.
 func (c *Client) PutBytes(ctx context.Context, key string, data []byte, options ...PutOption) error {
-	return c.put(ctx, key, &gossipv1.Value{Kind: &gossipv1.Value_Data{Data: data}}, options)
+	return c.put(ctx, key, binary(data), options)
 }
 
 func (c *Client) put(ctx context.Context, key string, value *gossipv1.Value, options []PutOption) error {
@@ -68,16 +80,6 @@ func (c *Client) put(ctx context.Context, key string, value *gossipv1.Value, opt
 func (c *Client) Delete(ctx context.Context, key string) (found bool, err error) {
 	response, err := c.KV.Delete(ctx, &gossipv1.KeyValueServiceDeleteRequest{Key: key})
 	return response.GetFound(), err
-}
-
-// Create writes a key only if it has no value, and returns whether it did. Like Update, this is no lock.
-func (c *Client) Create(ctx context.Context, key, text string, options ...PutOption) (created bool, err error) {
-	response, err := c.KV.Apply(ctx, &gossipv1.KeyValueServiceApplyRequest{
-		Conditions:     []*gossipv1.Condition{{Key: key, Expected: &gossipv1.Condition_Absent{Absent: true}}},
-		Puts:           []*gossipv1.ApplyPut{{Key: key, Value: Text(text), Ttl: applyOptions(options).ttl}},
-		ReturnConflict: true,
-	})
-	return err == nil && response.Conflict == nil, err
 }
 
 // Add adds to a counter, and returns its new value at the node. The amount counts once, however often the call is retried.

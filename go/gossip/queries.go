@@ -13,7 +13,7 @@ import (
 	"unicode/utf8"
 
 	"google.golang.org/grpc/codes"
-	"google.golang.org/grpc/status"
+	"google.golang.org/protobuf/types/known/durationpb"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
@@ -28,7 +28,33 @@ const (
 )
 
 // Query describes a query. Only Name is required.
-type Query = gossipv1.QueryServiceAskRequest
+type Query struct {
+	// Name selects the responders.
+	Name string
+	// Payload is the handlers' input.
+	Payload *gossipv1.Value
+	// Timeout is how long the members have to answer. The default is 5 seconds.
+	Timeout *durationpb.Duration
+}
+
+// AskOption selects the members that Ask asks. An empty selection is an error, and never means all members.
+type AskOption func(*askOptions)
+
+type askOptions struct {
+	nodeIDs []string
+	tags    map[string]string
+	isEmpty bool
+}
+
+// OnNodes asks only these members.
+func OnNodes(nodeIDs ...string) AskOption {
+	return func(o *askOptions) { o.nodeIDs, o.isEmpty = nodeIDs, o.isEmpty || len(nodeIDs) == 0 }
+}
+
+// OnTags asks only the members that have all these tags.
+func OnTags(tags map[string]string) AskOption {
+	return func(o *askOptions) { o.tags, o.isEmpty = tags, o.isEmpty || len(tags) == 0 }
+}
 
 // Answer is one member's answer.
 type Answer = gossipv1.QueryAnswer
@@ -53,7 +79,7 @@ func Payload(data []byte) *gossipv1.Value {
 	if utf8.Valid(data) {
 		return &gossipv1.Value{Kind: &gossipv1.Value_Text{Text: string(data)}}
 	}
-	return &gossipv1.Value{Kind: &gossipv1.Value_Data{Data: data}}
+	return binary(data)
 }
 
 // Ask asks all live members, or some, and returns as soon as each has answered, died or timed out. It also passes each
@@ -61,15 +87,17 @@ func Payload(data []byte) *gossipv1.Value {
 //
 // A member's failure is an answer, not an error. Ask never retries, because that would run the handlers again. After an
 // error, the result has the answers so far.
-func (c *Client) Ask(ctx context.Context, query *Query, onAnswer func(*Answer)) (QueryResult, error) {
-	if ids, tags := query.GetNodeIds(), query.GetTags(); ids != nil && len(ids) == 0 || tags != nil && len(tags) == 0 {
-		return QueryResult{}, withEffect(status.Error(codes.InvalidArgument, "gossip: NodeIds or Tags is empty; give it a value, or leave it nil to ask all"), false)
+func (c *Client) Ask(ctx context.Context, query *Query, onAnswer func(*Answer), options ...AskOption) (QueryResult, error) {
+	selection := applyOptions(options)
+	if query == nil || selection.isEmpty {
+		return QueryResult{}, newError(codes.InvalidArgument, "INVALID_ARGUMENT", "the query, OnNodes or OnTags is empty; give it a value, or omit the option to ask all")
 	}
-	ctx, cancel := context.WithTimeout(ctx, max(cmp.Or(query.GetTimeout().AsDuration(), defaultQueryTimeout), 0)+resultGrace)
+	request := &gossipv1.QueryServiceAskRequest{Name: query.Name, Payload: query.Payload, Timeout: query.Timeout, NodeIds: selection.nodeIDs, Tags: selection.tags}
+	ctx, cancel := context.WithTimeout(ctx, max(cmp.Or(query.Timeout.AsDuration(), defaultQueryTimeout), 0)+resultGrace)
 	defer cancel()
 	var result QueryResult
 	addressed := -1
-	for response, err := range responses(c.Query.Ask(ctx, query)) {
+	for response, err := range responses(c.Query.Ask(ctx, request)) {
 		if errors.Is(err, io.EOF) {
 			break
 		} else if err != nil {
@@ -90,7 +118,7 @@ func (c *Client) Ask(ctx context.Context, query *Query, onAnswer func(*Answer)) 
 		return result, errors.New("gossip: the stream was closed before all members had answered")
 	}
 	hasFailure := slices.ContainsFunc(result.Answers, func(a *Answer) bool { return a.Status != gossipv1.AnswerStatus_ANSWER_STATUS_OK })
-	result.OK = !hasFailure && (len(query.NodeIds) > 0 || result.Sync.GetStatus() == gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC)
+	result.OK = !hasFailure && (len(request.NodeIds) > 0 || result.Sync.GetStatus() == gossipv1.SyncStatus_SYNC_STATUS_IN_SYNC)
 	return result, nil
 }
 

@@ -45,9 +45,13 @@ func TestQueryReportsEachMembersOutcome(t *testing.T) {
 func TestAnEmptySelectionAsksNobody(t *testing.T) {
 	t.Parallel()
 	_, client := startCluster(t, 1)
-	for _, query := range []*gossip.Query{{Name: "reboot", NodeIds: []string{}}, {Name: "reboot", Tags: map[string]string{}}} {
-		if result, err := client.Ask(bounded(t), query, nil); err == nil || len(result.Answers) > 0 {
-			t.Error(query, result, err)
+	var found []string
+	for i, selection := range []gossip.AskOption{gossip.OnNodes(found...), gossip.OnNodes([]string{}...), gossip.OnTags(nil), gossip.OnTags(map[string]string{})} {
+		if result, err := client.Ask(bounded(t), &gossip.Query{Name: "reboot"}, nil, selection); gossip.Reason(err) != "INVALID_ARGUMENT" || len(result.Answers) > 0 {
+			t.Error(i, result, err)
 		}
+	}
+	if result, err := client.Ask(bounded(t), &gossip.Query{Name: "reboot"}, nil, gossip.OnTags(map[string]string{"role": "none"})); len(result.Answers) > 0 {
+		t.Error("a member without the tag was asked:", result, err)
 	}
 }

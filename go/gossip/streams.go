@@ -10,11 +10,9 @@ import (
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/genproto/googleapis/rpc/errdetails"
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/metadata"
-	"google.golang.org/grpc/status"
 	"google.golang.org/protobuf/proto"
 	"google.golang.org/protobuf/types/known/emptypb"
 
@@ -39,9 +37,7 @@ type finalError struct{ error }
 const maxStreams = 995
 
 func newStreamLimitError() error {
-	failure := status.Newf(codes.ResourceExhausted, "gossip: this client already has %d streams, the limit for one connection; watch a common prefix, or create another client", maxStreams)
-	failure, _ = failure.WithDetails(&errdetails.ErrorInfo{Domain: "gossip-grpc", Reason: "MESSAGE_LIMIT"})
-	return failure.Err()
+	return newError(codes.ResourceExhausted, "MESSAGE_LIMIT", "this client already has %d streams, the limit for one connection; watch a common prefix, or create another client", maxStreams)
 }
 
 // keepStreaming calls run with the link in use until run returns nil, ctx ends, or a node rejects the first request.

@@ -5,6 +5,7 @@ import (
 	"math/rand/v2"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
@@ -19,20 +20,20 @@ const (
 
 // Update changes a key with a function of its entry, which is nil if the key has no value. If another client changes the
 // key in between, the function is called again, until ctx ends. An error of the function ends the update unwritten.
-// The key keeps its expiry time. The updates of one client take turns for each key.
+// The updates of one client take turns for each key.
 //
-// The conditional writers of one site do not overwrite each other. This is no lock: between sites, during a partition,
-// when the deciding member crashes, and against Put, two writes can succeed, and the later one wins.
+// Without WithTTL, the key keeps its expiry time. If such a key ends during the update, Update fails with the reason
+// CONDITION_FAILED, because it would otherwise create a key that never expires.
 //
 // Update never applies a change twice. If MayHaveTakenEffect holds for its error, read the key before trying again.
-func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.Entry) (*gossipv1.Value, error)) (*gossipv1.KeyValueServiceApplyResponse, error) {
+func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.Entry) (*gossipv1.Value, error), options ...PutOption) (*gossipv1.KeyValueServiceApplyResponse, error) {
 	queue, leaveQueue := c.updates.awaitTurn(ctx, key)
 	defer leaveQueue()
-	read, err := c.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: key})
-	if err != nil && Reason(err) != "KEY_NOT_FOUND" {
+	entry, err := c.getEntry(ctx, key)
+	if err != nil {
 		return nil, err
 	}
-	entry := read.GetEntry()
+	ttl := applyOptions(options).ttl
 	for conflicts := 1; ; conflicts++ {
 		start, stall := time.Now(), time.AfterFunc(maxFunctionTime, queue.dissolve)
 		value, err := change(entry)
@@ -41,13 +42,9 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 			queue.recordFailure(time.Since(start))
 			return nil, err
 		}
-		condition := &gossipv1.Condition{Key: key, Expected: &gossipv1.Condition_Absent{Absent: true}}
-		if entry != nil {
-			condition.Expected = &gossipv1.Condition_Dot{Dot: entry.Dot}
-		}
 		response, err := c.KV.Apply(ctx, &gossipv1.KeyValueServiceApplyRequest{
-			Conditions:     []*gossipv1.Condition{condition},
-			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, KeepExpiry: true}},
+			Conditions:     []*gossipv1.Condition{expectEntry(key, entry)},
+			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, Ttl: ttl, KeepExpiry: true}},
 			ReturnConflict: true,
 		})
 		if err != nil {
@@ -55,6 +52,9 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 		} else if response.Conflict == nil {
 			queue.writes.Add(1)
 			return response, nil
+		}
+		if ttl == nil && entry.GetExpireTime() != nil && response.Conflict.Entry == nil {
+			return nil, newError(codes.Aborted, "CONDITION_FAILED", "%q has expired or was deleted during the update, and nothing was written; pass WithTTL to create it again", key)
 		}
 		entry = response.Conflict.Entry
 		if conflicts%immediateAttempts == 0 && !sleep(ctx, rand.N(min(time.Duration(conflicts)*backoffPerConflict, maxConflictBackoff))) {

@@ -39,9 +39,12 @@ def create(
     Examples:
       gossip-grpc kv create logins/ann 7f3a
     """
+    from gossip_grpc.client.results import Item  # noqa: PLC0415 - see the docstring of base.py
+
     content = read_content(value, file, "VALUE")
     with settings.client() as client:
-        _report_writes(settings, client, client.kv.create(key, content, ttl=ttl or None, durability=durability))
+        put = [Item(key, content, ttl or None)]
+        _report_writes(settings, client, client.kv.apply(conditions={key: None}, put=put, durability=durability))
 
 
 @click.command(cls=Command)

@@ -58,6 +58,7 @@ class Update:
         self._timeout = timeout
         self.deadline = time.monotonic() + checked.check_seconds("retry_for", retry_for)
         self._conflicts = 0
+        self._keeps_expiry = False
 
     def read_value(self, entry: Entry | None) -> Any:
         """Return the function's argument, which has the type of the default on every call."""
@@ -76,6 +77,7 @@ class Update:
         if isinstance(value, int | float) and not isinstance(self._default, str | bytes | None):
             value = json.dumps(value)
         item = Item(self._key, read_value(checked.encode_content("the result of function", value)), self._ttl)
+        self._keeps_expiry = self._ttl is None and read is not None and read.expires_at is not None
         return replace_entry(item, read, durability=self._durability, timeout=self._timeout)
 
     def complete_entry(self, written: Entry) -> Entry:
@@ -83,12 +85,19 @@ class Update:
         ttl = self._ttl.total_seconds() if isinstance(self._ttl, timedelta) else self._ttl
         return replace(written, expires_at=time.time() + ttl) if ttl else written
 
-    def on_conflict(self) -> float:
-        """Return the seconds before the next attempt.
+    def on_conflict(self, found: Entry | None) -> float:
+        """Return the seconds before the next attempt, which starts from this entry.
 
         Raises:
-            ConditionFailedError: the time for attempts is over.
+            ConditionFailedError: the time for attempts is over, or the next one would lose the key's expiry time.
         """
+        if found is None and self._keeps_expiry:
+            raise ConditionFailedError(
+                f"{self._key!r} has expired or was deleted during the update, and nothing was written; pass ttl to "
+                "create it again",
+                reason=Reason.CONDITION_FAILED,
+                metadata={"key": self._key},
+            )
         self._conflicts += 1
         if time.monotonic() >= self.deadline:
             raise ConditionFailedError(

@@ -78,6 +78,7 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
     assert python[1:] == [
         ["off", "100", "off 0.0"],
         ["sale"],
+        ["running tonight's job"],
         ["worker left"],
         ["greeting hello"],
         ["deploys/web v1.2.3"],

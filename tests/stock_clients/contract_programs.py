@@ -19,11 +19,21 @@ the program adds no retries. The responses are:
     keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload -> written, REASON|confirmed, ...
     gaps TOPIC -> gap
 
+    hold GATE NAME TTL WAIT|- VALUE -> held TOKEN, [lost], released     holds GATE -> true|false
+    fenced GATE KEY VALUE                                               leader NAME -> [TOKEN VALUE]
+    read local|linearizable KEY... -> KEY=[VALUE]...                    confirm KEY -> [VALUE]
+    rename GATE KEY NEW_KEY -> read, written                            claim KEY VALUE -> VALUE
+    linger GATE KEY TTL|- -> read, written
+
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
 The word `''` is an empty text.
 `peek` reads the last mirror.
-The last six verbs are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits for a copy.
-With a receipt, it reads the key before that wait.
+The verbs of the second group are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits
+for a copy. With a receipt, it reads the key before that wait.
+
+`hold`, `rename` and `linger` are streams that await `proceed GATE`: before the release, between a read and its
+transaction, and in the first call of an update's function. `fenced` writes under that hold. `confirm` is a linearizable
+`get`. `claim` creates a key with a TTL, and then adds `!` on the condition of the returned entry.
 """
 
 import asyncio
@@ -48,16 +58,16 @@ SOURCES = Path(__file__).with_name("contract")
 
 
 @functools.cache
-def build_program(language, directory, sources=SOURCES):
+def build_program(language, directory, sources=SOURCES, java_class="Contract"):
     """Build a program in a directory outside the checkout, and return its command."""
     if language == "go":
         run_build(ROOT, "go", "build", "-o", directory / "contract", sources / "go/main.go")
         return [directory / "contract"]
     if language == "java":
         libraries = build_example("java") / "target/lib/*"
-        run_build(directory, "javac", "-cp", libraries, "-d", ".", sources / "Contract.java")
+        run_build(directory, "javac", "-cp", libraries, "-d", ".", sources / f"{java_class}.java")
         # The optimizing compiler would take the CPU that the nodes need.
-        return ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{libraries}:{directory}", "Contract"]
+        return ["java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC", "-cp", f"{libraries}:{directory}", java_class]
     if language == "typescript":
         library = build_typescript_library()
         (directory / "package.json").write_text('{"type": "module"}')
@@ -109,6 +119,9 @@ class Program:
         response = await self.attempt(*words)
         assert response.kind == "ok", f"{self}: {words} has failed: {' '.join(response.words)}"
         return response.words
+
+    def send_signal(self, number):
+        self._process.send_signal(number)
 
     def list_sockets(self):
         """Return the local addresses of the program's TCP sockets."""

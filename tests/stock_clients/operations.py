@@ -27,42 +27,13 @@ from tests.support.networks import eventually
 from tests.support.nodes import agree as agree_in_process
 from tests.support.nodes import cluster, config, read_into, until
 from tests.support.ports import free_ports
-from tests.support.processes import DEADLINE, NodeProcess, agree
+from tests.support.processes import DEADLINE, agree
 
 OLD_TOKEN, NEW_TOKEN = "o" * 40, "n" * 40
 RELOAD_SECONDS = 15
 """Within this time, a client has moved to its new files, and has ended the overlap of its registrations."""
 CLOSE_SECONDS = 8
 """A leaked socket may close too, but later, when its handshake times out."""
-
-
-@pytest.fixture
-async def stack():
-    async with contextlib.AsyncExitStack() as opened:
-        yield opened
-
-
-@pytest.fixture
-def connect(commands, stack):
-    """Starts a program in each language."""
-
-    async def start(*addresses, **variables):
-        variables["GOSSIP_ADDRESS"] = ",".join(addresses)
-        programs = [await stack.enter_async_context(run_program(*one, variables)) for one in commands.items()]
-        await call_each(programs, "get", "flags/own/connected")
-        return programs
-
-    return start
-
-
-@pytest.fixture
-def start_node(stack):
-    async def start(name, *flags, **env):
-        node = await NodeProcess.start("--node-id", name, *map(str, flags), env=env)
-        stack.push_async_callback(node.close)
-        return node
-
-    return start
 
 
 @pytest.fixture
@@ -324,7 +295,7 @@ async def lone_node(start_node):
 async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node, connect):
     address, lose_writes = lone_node
     programs = await connect(address)
-    with_threads = [one for one in programs if one.name in ("python", "java")]  # the others need a receipt
+    with_threads = [one for one in programs if one.name == "python"]  # the others need a receipt
     callers = {
         "first": (with_threads, "put"),
         "proven": (programs, "receipt-put"),
@@ -350,7 +321,7 @@ async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node
 
 async def test_a_program_that_repeats_only_its_last_write_counts_once(lone_node, connect):
     address, lose_writes = lone_node
-    programs = [one for one in await connect(address) if one.name in ("python", "java")]  # the others need a receipt
+    programs = [one for one in await connect(address) if one.name == "python"]  # the others need a receipt
     for program in programs:
         await program.call("put", "note", "never-repeated")
         await program.call("add", program, 1)
@@ -384,7 +355,7 @@ async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_pa
     assert {len(items) for items in gaps.values()} == {1}
 
 
-async def test_watches_lose_their_prefixes_and_regain_them(stack, connect, tmp_path, monkeypatch):
+async def test_a_watch_ends_with_its_last_prefix_and_a_mirror_waits_for_it(stack, connect, tmp_path, monkeypatch):
     def allow(*prefixes):
         entry = format_entry("shop", OLD_TOKEN, Role.READ, {"prefixes": ["flags/", *prefixes]})
         return replace_file(tmp_path / "access.toml", entry)
@@ -404,15 +375,12 @@ async def test_watches_lose_their_prefixes_and_regain_them(stack, connect, tmp_p
 
     allow()
     await expect_last(mirrors, "stale", "k/a=1", "k/c=2")
-    # A Java listener has no loop to end, so its watch has a `problem` and waits for the permission.
-    ending = [streams.pop(one) for one in programs if one.name != "java" for streams in (keys, services)]
+    ending = [*keys.values(), *services.values()]
     await until(lambda: all(items[-1].words[:1] == ["PERMISSION_DENIED"] for items in ending))
 
-    allow("k/", "shop")
+    allow("k/")
     await node.kv.put("k/d", "3")
-    await node.renew("shop", 80, address="192.0.2.1", ttl=600)
-    await expect_last(keys, "k/d=3")
-    await expect_last(services, "192.0.2.1:80")
+    await expect_last(mirrors, "current", "k/a=1", "k/c=2", "k/d=3")
 
 
 async def test_a_rotated_token_fails_no_call_and_drops_no_instance(stack, connect, tmp_path, monkeypatch):

@@ -64,7 +64,8 @@ export async function call<I extends DescMessage, O extends DescMessage>(
         if (!(error instanceof GossipError)) throw error;
         mayHaveTakenEffect ||= error.mayHaveTakenEffect;
         if (!isTransient(error) || (mayHaveTakenEffect && !canRepeat) || retry === Retry.NODE_LOCAL) throw error;
-        if (error.reason === "MEMBER_UNREACHABLE" && method.name !== "Apply") throw error; // the result of a Ping
+        const isForwarded = ["KeyValueService", "LockService"].includes(method.parent.name);
+        if (error.reason === "MEMBER_UNREACHABLE" && !isForwarded) throw error; // the result of a Ping
         const backoff = Math.max(computeBackoff(failures), error.retryDelay ?? 0);
         const remaining = deadline - Date.now() - MIN_ATTEMPT;
         if (remaining > 0) await awaitRetry(connection, link, Math.min(backoff, remaining), scope.signal);

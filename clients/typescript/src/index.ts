@@ -4,6 +4,7 @@ export {
   Client,
   type CopiesOptions,
   type ListedKey,
+  type ReadOptions,
   type RequestOptions,
   type StreamOptions,
   type Stub,
@@ -12,9 +13,11 @@ export {
 export { GossipError } from "./errors.js";
 export type { Event, SubscribeOptions, Subscription } from "./events.js";
 export type { Instance } from "./gen/gossip/v1/discovery_pb.js";
+export type { Hold, LockInfo, LockOptions } from "./locks.js";
 export type { Mirror } from "./mirror.js";
 export { Receipt } from "./receipt.js";
 export type { DrainableRegistration, InstanceOptions, Registration } from "./registration.js";
 export type { KeyChange } from "./replica.js";
 export type { ClientOptions, TlsOptions } from "./settings.js";
+export type { Entry, Transaction } from "./transactions.js";
 export type { Value } from "./values.js";

@@ -32,6 +32,11 @@ export class Changes {
   }
 }
 
+/** Resolves after some milliseconds, or when a signal aborts. */
+export function pause(milliseconds: number, signal?: AbortSignal): Promise<void> {
+  return new Changes().until(() => false, signal, milliseconds);
+}
+
 /** The scopes of each signal. They share one listener, because Node.js warns of a leak at the eleventh. */
 const children = new WeakMap<AbortSignal, Set<AbortController>>();
 

@@ -410,6 +410,62 @@ test("a drain includes the earlier registrations of its instance, and no later o
   assert.deepEqual(await client.resolve("retagged"), []);
 });
 
+test("a lock outlasts its signal until the work has ended, and is released after an error", async () => {
+  const controller = new AbortController();
+  const work = async (hold) => {
+    const waiter = client.lock("aborted", assert.fail, { signal: controller.signal });
+    controller.abort(new Error("stop"));
+    await assert.rejects(waiter, /stop/);
+    await assert.rejects(client.lock("aborted", assert.fail, { wait: 0 }), { reason: "LOCK_HELD" });
+    assert.ok(hold.isHeld);
+    hold.signal.throwIfAborted();
+  };
+  await assert.rejects(client.lock("aborted", work, { signal: controller.signal }), /stop/);
+  assert.equal(await client.lock("aborted", () => "result", { wait: 0 }), "result");
+});
+
+test("a blocked event loop loses its lock before any timer runs", async () => {
+  const work = (hold) => {
+    Atomics.wait(new Int32Array(new SharedArrayBuffer(4)), 0, 0, 1_000);
+    assert.equal(hold.signal.reason.reason, "LOCK_LOST");
+    return once(new EventTarget(), "never", { signal: hold.signal });
+  };
+  await assert.rejects(client.lock("blocked", work, { ttl: 1_000 }), { reason: "LOCK_LOST" });
+});
+
+test("a suspend, which only the wall clock shows, ends a hold for good", async (t) => {
+  const work = (hold) => {
+    const later = Date.now() + 15_000;
+    const now = t.mock.method(Date, "now", () => later);
+    const wasHeld = hold.isHeld;
+    now.mock.restore();
+    assert.deepEqual([wasHeld, hold.isHeld], [false, false]);
+  };
+  await assert.rejects(client.lock("suspended", work), { reason: "LOCK_LOST" });
+});
+
+test("a mistake in a transaction never makes it unconditional", async () => {
+  const put = { guarded: "new" };
+  const { dot } = await client.create("guarded", "old");
+  const pending = client.getMany(["guarded"]);
+  for (const mistake of [
+    { condition: { guarded: undefined } },
+    { conditions: pending },
+    { conditions: { guarded: "old" } },
+    { conditions: null },
+    { hold: null },
+    { hold: "name" },
+    { delete: "key" },
+  ]) {
+    await assert.rejects(client.apply({ ...mistake, put }), TypeError);
+  }
+  const conditions = new Map([["guarded", undefined]]);
+  await assert.rejects(client.apply({ conditions, put }), { reason: "CONDITION_FAILED" });
+  await pending;
+  const guarded = { key: "guarded", value: "old", dot, expiresAt: undefined };
+  assert.deepEqual(await client.getMany(["guarded", "missing"]), { guarded, missing: undefined });
+});
+
 test("every write fills a receipt", async () => {
   const entries = [{ key: "receipt", value: { kind: { case: "text", value: "" } } }];
   for (const write of [

@@ -3,13 +3,14 @@
 from __future__ import annotations
 
 import re
+import time
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from typing import Protocol, TypeAlias
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall, unary_call
-from gossip_grpc.client.operations.fields import read_dot, read_session, read_value
+from gossip_grpc.client.operations.fields import read_dot, read_seconds, read_session, read_value
 from gossip_grpc.client.operations.kv import read_entry
 from gossip_grpc.client.results import Applied, Dot, Entry, Item, Json, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
@@ -104,15 +105,24 @@ def create_entry(
     ttl: float | timedelta | None = None,
     durability: str | None = None,
     timeout: float | None = None,
-) -> ClientCall[Applied]:
-    """Write a key only if it has no value. The other arguments are those of `put`.
+) -> ClientCall[Entry]:
+    """Write a key only if it has no value, and return its entry. The other arguments are those of `put`.
 
     Raises:
         ConditionFailedError: the key has a value, which was not changed.
     """
     key = checked.check_text("key", key)
     item = Item(key, read_value(checked.encode_content("value", value)), ttl)
-    return apply_changes(conditions={key: None}, put=[item], durability=durability, timeout=timeout)
+    put = _encode_put(item)
+    request = kv_pb2.KeyValueServiceApplyRequest(
+        conditions=[_encode_condition(key, None)], puts=[put], durability=checked.encode_durability(durability)
+    )
+
+    def read(response: kv_pb2.KeyValueServiceApplyResponse) -> Entry:
+        expires_at = time.time() + read_seconds(put.ttl) if put.HasField("ttl") else None
+        return Entry(key, item.value, read_dot(response.dots[key]), response.session.clock, expires_at)
+
+    return unary_call(lambda stubs: stubs.kv.Apply, request, read, read_session, timeout=timeout)
 
 
 def replace_entry(

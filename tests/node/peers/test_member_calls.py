@@ -47,8 +47,8 @@ async def test_calls_travel_over_links_if_no_connection_opens(monkeypatch):
     async with cluster(3, has_voters=True, history_prefixes=("k",)) as (deciding, caller, _):
         await forbid_dialing(monkeypatch, deciding, caller)
         large = "x" * 200_000
-        applied = await caller.kv.create("k", large, timeout=CALL_TIMEOUT)
-        assert applied.dots["k"].origin.node_id == "n0"
+        created = await caller.kv.create("k", large, timeout=CALL_TIMEOUT)
+        assert created.dot.origin.node_id == "n0"
         with pytest.raises(ConditionFailedError):
             await caller.kv.create("k", "second", timeout=CALL_TIMEOUT)
         assert [version.value for version in await caller.kv.history("k", node_id="n0")] == [large]
@@ -142,5 +142,5 @@ async def test_a_call_with_the_longest_deadline_is_forwarded(monkeypatch):
         await agree(deciding, caller)
         find_timeout = caller.running.sessions.find_timeout
         monkeypatch.setattr(caller.running.sessions, "find_timeout", lambda _: find_timeout(context))
-        applied = await caller.kv.create("k", "v", timeout=CALL_TIMEOUT)
-        assert applied.dots["k"].origin.node_id == "n0"
+        created = await caller.kv.create("k", "v", timeout=CALL_TIMEOUT)
+        assert created.dot.origin.node_id == "n0"

@@ -80,7 +80,7 @@ async def test_only_one_node_creates_a_key(nodes):
 
 async def test_a_rename_changes_all_its_keys_or_none(nodes):
     async with AsyncClient(nodes[1].client_address) as client, client.kv.mirror("logins/") as mirror:
-        ann = (await client.kv.create("logins/ann", "7")).dots["logins/ann"]
+        ann = (await client.kv.create("logins/ann", "7")).dot
         await client.kv.put("logins/bob", "8")
         with pytest.raises(ConditionFailedError, match="'logins/bob' has failed"):
             await client.kv.apply(
@@ -155,13 +155,13 @@ async def test_a_deciding_member_with_a_failing_disk_passes_the_role_on(tmp_path
         Node(config("c", full, **voters)) as c,
     ):
         await agree(full, b, c)
-        assert (await b.kv.create("first", "1", timeout=DEADLINE)).dots["first"].origin.node_id == "full"
+        assert (await b.kv.create("first", "1", timeout=DEADLINE)).dot.origin.node_id == "full"
         with failing_disks():
             with pytest.raises(GossipError):
                 await full.kv.put("key", "unsaved")
             await until(lambda: full.storage.error)
-            applied = await b.kv.create("login", "ann", timeout=DEADLINE)
-    assert applied.dots["login"].origin.node_id != "full"
+            created = await b.kv.create("login", "ann", timeout=DEADLINE)
+    assert created.dot.origin.node_id != "full"
 
 
 async def test_a_write_that_a_member_without_a_disk_decides_is_on_the_disk_of_the_called_node(tmp_path):
@@ -170,8 +170,8 @@ async def test_a_write_that_a_member_without_a_disk_decides_is_on_the_disk_of_th
         Node(config("server", worker, data_dir=str(tmp_path))) as server,
     ):
         await agree(worker, server)
-        applied = await server.kv.create("login", "ann", durability="disk")
-        assert applied.dots["login"].origin.node_id == "worker"
+        created = await server.kv.create("login", "ann", durability="disk")
+        assert created.dot.origin.node_id == "worker"
         assert any(b"login" in file.read_bytes() for file in tmp_path.glob("state.db-wal"))
 
 
@@ -283,5 +283,5 @@ async def test_an_embedded_call_does_not_wait_to_be_found_for_longer_than_its_ti
 
 async def test_an_embedded_call_may_wait_for_all_of_its_timeout(monkeypatch, nodes):
     monkeypatch.setattr("gossip_grpc.node.server.session_waits.DEFAULT_WAIT_TIMEOUT", 0.0)
-    applied = await nodes[1].kv.create("key", "1", timeout=DEADLINE)
-    assert applied.dots["key"].origin.node_id == "n0"
+    created = await nodes[1].kv.create("key", "1", timeout=DEADLINE)
+    assert created.dot.origin.node_id == "n0"

@@ -1,6 +1,7 @@
 """The contract's program in Python. ../contract_programs.py describes the protocol."""
 
 import contextlib
+import functools
 import logging
 import sys
 import threading
@@ -13,7 +14,7 @@ logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 # With a session, a client that keeps writing stays with an isolated node, so that it can read its own writes.
 client = Client.from_env(sessions=False)
 resources = contextlib.ExitStack()
-registrations, gates, mirrors = {}, {}, []
+registrations, gates, holds, mirrors = {}, {}, {}, []
 output_lock = threading.Lock()
 
 
@@ -63,7 +64,67 @@ def call(verb, words, timeout):  # noqa: PLR0912  one case for each verb
             registrations[port] = resources.enter_context(client.register(service, int(port), address=address, wait=2))
         case "resolve", [service]:
             return client.resolve(service, timeout=timeout)
+        case _:
+            return call_conditional(verb, words, timeout)
     return []
+
+
+def call_conditional(verb, words, timeout):
+    match verb, words:
+        case "holds", [gate]:
+            return [str(holds[gate].is_held).lower()]
+        case "fenced", [gate, key, value]:
+            client.kv.apply(hold=holds[gate], put={key: value}, timeout=timeout)
+        case "read", [mode, *keys]:
+            entries = client.kv.get_many(keys, linearizable=mode == "linearizable", timeout=timeout)
+            return [f"{key}={entries[key].value if entries[key] else ''}" for key in keys]
+        case "confirm", [key]:
+            return [client.kv.get(key, default="", linearizable=True, timeout=timeout).value]
+        case "claim", [key, value]:
+            entry = client.kv.create(key, value, ttl=600, timeout=timeout)
+            client.kv.apply(conditions={key: entry}, put={key: f"{entry.value}!"}, keep_expiry=True, timeout=timeout)
+            return [entry.value]
+    return []
+
+
+def parse_limit(word):
+    return None if word == "-" else float(word)
+
+
+def hold(gate, name, ttl, wait, value):
+    gates[gate] = SimpleQueue()
+    with client.lock(name, ttl=float(ttl), wait=parse_limit(wait), value=value) as holds[gate]:
+        yield ["held", holds[gate].token]
+        while gates[gate].empty():
+            if holds[gate].wait_lost(0.02):
+                yield ["lost"]
+                break
+        gates[gate].get()
+    yield ["released"]
+
+
+def follow_leader(name):
+    return ([found.token, found.value] if found else [] for found in client.watch_lock(name))
+
+
+def rename(gate, key, new_key):
+    gates[gate], entries = SimpleQueue(), client.kv.get_many([key, new_key])
+    yield ["read"]
+    gates[gate].get()
+    client.kv.apply(conditions=entries, put={new_key: entries[key].value}, delete=[key])
+    yield ["written"]
+
+
+def linger(number, gate, key, ttl):
+    def change(text):
+        if gate not in gates:
+            gates[gate] = SimpleQueue()
+            respond(number, "item", "read")
+            gates[gate].get()
+        return f"{text}+"
+
+    client.kv.update(key, change, default="", ttl=parse_limit(ttl))
+    yield ["written"]
 
 
 def mirror(prefix):
@@ -112,6 +173,10 @@ def serve(line):
         "keys": watch_keys,
         "sell": sell,
         "gaps": report_gaps,
+        "hold": hold,
+        "leader": follow_leader,
+        "rename": rename,
+        "linger": functools.partial(linger, number),
     }
     try:
         if verb in streams:

@@ -1,19 +1,32 @@
 // The contract's program in TypeScript. ../contract_programs.py describes the protocol.
 import { createInterface } from "node:readline";
 import { PassThrough } from "node:stream";
-import { Client, type DrainableRegistration, GossipError, type Instance, type Mirror, Receipt } from "gossip-grpc";
+import { Client, type DrainableRegistration, GossipError, type Hold, type Instance, type Mirror, Receipt } from "gossip-grpc";
 import { ClusterService } from "gossip-grpc/v1/cluster";
 import { KeyValueService } from "gossip-grpc/v1/kv";
 
 type Words = unknown[];
-type Verb = (words: [string, string, string], options: { timeout: number }) => Promise<Words> | AsyncIterable<Words>;
+type Arguments = [string, string, string, string, string];
+type Verb = (words: Arguments, options: { timeout: number }) => Promise<Words> | AsyncIterable<Words>;
 
 const client = new Client();
 const describe = (instances: Instance[]) => instances.map(({ address, port }) => `${address}:${port}`);
 const none = () => [];
 const registrations = new Map<string, DrainableRegistration>();
 const gates = new Map<string, () => void>();
+const holds = new Map<string, Hold>();
+const openGate = (name: string) => new Promise<void>((resolve) => gates.set(name, resolve));
+const parseLimit = (word: string) => (word === "-" ? undefined : 1e3 * Number(word));
 let lastMirror: Mirror;
+
+/** Yields the items that a function emits, and then its result or its error. */
+async function* relay(run: (emit: (...item: Words) => void) => Promise<Words>): AsyncIterable<Words> {
+  const items = new PassThrough({ objectMode: true });
+  const result = run((...item) => items.write(item));
+  result.catch(none).then(() => items.end());
+  yield* items;
+  yield await result;
+}
 
 const verbs: Record<string, Verb> = {
   get: async ([key], options) => [await client.get(key, options)].filter((value) => value !== undefined),
@@ -21,7 +34,50 @@ const verbs: Record<string, Verb> = {
   peek: async ([key]) => [lastMirror.get(key) ?? ""],
   expire: ([key, seconds], options) => client.put(key, "value", { ...options, ttl: 1e3 * Number(seconds) }).then(none),
   delete: ([key], options) => client.delete(key, options).then(none),
-  create: async ([key, value], options) => [await client.create(key, value, options)],
+  create: ([key, value], options) =>
+    client.create(key, value, options).then(() => [true], (error) => (error.reason === "CONDITION_FAILED" ? [false] : Promise.reject(error))),
+  hold: ([gate, name, ttl, wait, value]) =>
+    relay(async (emit) => {
+      const work = async (hold: Hold) => {
+        holds.set(gate, hold);
+        hold.signal.addEventListener("abort", () => hold.signal.reason.reason === "LOCK_LOST" && emit("lost"));
+        emit("held", hold.token);
+        await openGate(gate);
+        return ["released"];
+      };
+      return client.lock(name, work, { ttl: parseLimit(ttl), wait: parseLimit(wait), value });
+    }),
+  holds: async ([gate]) => [holds.get(gate)!.isHeld],
+  fenced: ([gate, key, value], options) => client.apply({ hold: holds.get(gate), put: { [key]: value } }, options).then(none),
+  async *leader([name]) {
+    for await (const leader of client.watchLock(name)) yield leader ? [leader.token, leader.value] : [];
+  },
+  async read([mode, ...keys], options) {
+    const entries = await client.getMany(keys, { ...options, linearizable: mode === "linearizable" });
+    return keys.map((key) => `${key}=${entries[key]?.value ?? ""}`);
+  },
+  confirm: async ([key], options) => [(await client.get(key, { ...options, linearizable: true })) ?? ""],
+  async claim([key, value], options) {
+    const entry = await client.create(key, value, { ...options, ttl: 600_000 });
+    await client.apply({ conditions: { [key]: entry }, put: { [key]: `${entry.value}!` }, keepExpiry: true }, options);
+    return [entry.value];
+  },
+  async *rename([gate, key, newKey]) {
+    const [opened, conditions] = [openGate(gate), await client.getMany([key, newKey])];
+    yield ["read"];
+    await opened;
+    await client.apply({ conditions, put: { [newKey]: conditions[key]!.value }, delete: [key] });
+    yield ["written"];
+  },
+  linger: ([gate, key, ttl], options) =>
+    relay(async (emit) => {
+      const change = async (text: unknown) => {
+        if (!gates.has(gate)) await (emit("read"), openGate(gate));
+        return `${text ?? ""}+`;
+      };
+      await client.update(key, change, { ...options, ttl: parseLimit(ttl) });
+      return ["written"];
+    }),
   async append([key, word], options) {
     let attempts = 0;
     await client.update(key, (text) => (attempts++, `${text ?? ""}${word},`), options);
@@ -61,7 +117,7 @@ const verbs: Record<string, Verb> = {
       const entries = [{ key, value: { kind: { case: "text" as const, value: "sale" } } }];
       await (mode.endsWith("upload") ? client.stub(KeyValueService).putMany([{ entries }], options) : client.put(key, "sale", options));
       yield ["written"];
-      await new Promise<void>((resolve) => gates.set(key, resolve));
+      await openGate(key);
       const report = (call: Promise<unknown>) => call.then(() => "confirmed", (error) => error.reason);
       yield [await report(client.get(key, options)), await report(client.waitForCopies(options))];
     }
@@ -82,7 +138,7 @@ async function serve(line: string) {
   const [id, seconds, verb = "", ...words] = line.replaceAll("''", "").split(" ");
   const respond = (...response: Words) => console.log([id, ...response].join(" "));
   try {
-    const result = (verbs[verb] as Verb)(words as [string, string, string], { timeout: 1e3 * Number(seconds) });
+    const result = (verbs[verb] as Verb)(words as Arguments, { timeout: 1e3 * Number(seconds) });
     if (result instanceof Promise) return respond("ok", ...(await result));
     for await (const item of result) respond("item", ...item);
   } catch (error) {

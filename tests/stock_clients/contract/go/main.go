@@ -5,6 +5,7 @@ import (
 	"bufio"
 	"cmp"
 	"context"
+	"errors"
 	"fmt"
 	"log"
 	"os"
@@ -19,7 +20,7 @@ import (
 	"github.com/gossip-grpc/gossip-grpc/go/gossip"
 )
 
-var gates sync.Map
+var gates, holds sync.Map
 
 var lastMirror atomic.Pointer[gossip.Mirror]
 
@@ -41,6 +42,8 @@ func main() {
 			result, err := run(ctx, client, words[2], words[3:], func(item ...string) { respond("item", item...) })
 			if err == nil {
 				respond("ok", result...)
+			}
+			if err == nil || err == errEnded {
 				return
 			}
 			effect := map[bool]string{true: "maybe", false: "no"}[gossip.MayHaveTakenEffect(err)]
@@ -63,14 +66,16 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 	case "peek":
 		return []string{lastMirror.Load().Get(name).GetValue().GetText()}, nil
 	case "expire":
-		seconds, _ := strconv.ParseFloat(arguments[1], 64)
-		return nil, client.Put(ctx, name, "value", gossip.WithTTL(time.Duration(seconds*1e9)))
+		return nil, client.Put(ctx, name, "value", gossip.WithTTL(parseSeconds(arguments[1])))
 	case "delete":
 		_, err := client.Delete(ctx, name)
 		return nil, err
 	case "create":
-		created, err := client.Create(ctx, name, arguments[1])
-		return []string{strconv.FormatBool(created)}, err
+		_, err := client.Create(ctx, name, arguments[1])
+		if gossip.Reason(err) == "CONDITION_FAILED" {
+			return []string{"false"}, nil
+		}
+		return []string{"true"}, err
 	case "append":
 		attempts := 0
 		_, err := client.Update(ctx, name, func(entry *gossipv1.Entry) (*gossipv1.Value, error) {
@@ -150,12 +155,115 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 	case "mirror":
 		return nil, followMirror(client.Mirror(forever, name), emit)
 	}
+	return runConditional(ctx, client, verb, arguments, emit)
+}
+
+// errEnded ends a stream without a further response.
+var errEnded = errors.New("the stream has ended")
+
+func runConditional(ctx context.Context, client *gossip.Client, verb string, arguments []string, emit func(...string)) ([]string, error) {
+	name, forever := arguments[0], context.Background()
+	found, _ := holds.Load(name)
+	hold, _ := found.(*gossip.Hold)
+	finish := func(item string, err error) ([]string, error) {
+		if err == nil {
+			emit(item)
+		}
+		return nil, cmp.Or(err, errEnded)
+	}
+	switch verb {
+	case "hold":
+		gate := openGate(name)
+		options := []gossip.LockOption{gossip.WithLockTTL(parseSeconds(arguments[2])), gossip.WithLockValue(arguments[4])}
+		if arguments[3] != "-" {
+			options = append(options, gossip.WithLockWait(parseSeconds(arguments[3])))
+		}
+		hold, err := client.Lock(forever, arguments[1], options...)
+		if err != nil {
+			return nil, err
+		}
+		holds.Store(name, hold)
+		emit("held", fmt.Sprint(hold.Token()))
+		select {
+		case <-gate:
+		case <-hold.Context().Done():
+			emit(map[bool]string{true: "lost", false: "cancelled"}[gossip.Reason(context.Cause(hold.Context())) == "LOCK_LOST"])
+			<-gate
+		}
+		return finish("released", hold.Release())
+	case "holds":
+		return []string{strconv.FormatBool(hold.Context().Err() == nil)}, nil
+	case "fenced":
+		_, err := client.Apply(ctx, gossip.Transaction{Hold: hold, Put: map[string]string{arguments[1]: arguments[2]}})
+		return nil, err
+	case "leader":
+		for leader, err := range client.WatchLock(forever, name) {
+			if err != nil {
+				return nil, err
+			} else if leader == nil {
+				emit()
+			} else {
+				emit(fmt.Sprint(leader.Token), leader.Value)
+			}
+		}
+	case "read":
+		entries, err := client.GetMany(ctx, arguments[1:], map[string][]gossip.ReadOption{"linearizable": {gossip.Linearizable()}}[name]...)
+		var pairs []string
+		for _, key := range arguments[1:] {
+			pairs = append(pairs, key+"="+entries[key].GetValue().GetText())
+		}
+		return pairs, err
+	case "confirm":
+		value, _, err := client.Get(ctx, name, gossip.Linearizable())
+		return []string{value}, err
+	case "claim":
+		entry, err := client.Create(ctx, name, arguments[1], gossip.WithTTL(10*time.Minute))
+		if err != nil {
+			return nil, err
+		}
+		put := map[string]string{name: entry.Value.GetText() + "!"}
+		_, err = client.Apply(ctx, gossip.Transaction{Conditions: gossip.Entries{name: entry}, Put: put, KeepExpiry: true})
+		return []string{entry.Value.GetText()}, err
+	case "rename":
+		gate := openGate(name)
+		entries, err := client.GetMany(ctx, arguments[1:])
+		if err != nil {
+			return nil, err
+		}
+		emit("read")
+		<-gate
+		put := map[string]string{arguments[2]: entries[arguments[1]].GetValue().GetText()}
+		_, err = client.Apply(ctx, gossip.Transaction{Conditions: entries, Put: put, Delete: arguments[1:2]})
+		return finish("written", err)
+	case "linger":
+		var options []gossip.PutOption
+		if arguments[2] != "-" {
+			options = append(options, gossip.WithTTL(parseSeconds(arguments[2])))
+		}
+		gate := openGate(name)
+		linger := sync.OnceFunc(func() { emit("read"); <-gate })
+		_, err := client.Update(ctx, arguments[1], func(entry *gossipv1.Entry) (*gossipv1.Value, error) {
+			linger()
+			return gossip.Text(entry.GetValue().GetText() + "+"), nil
+		}, options...)
+		return finish("written", err)
+	}
 	return nil, fmt.Errorf("%s is no verb of the contract", verb)
 }
 
-func sell(ctx context.Context, client *gossip.Client, key, mode string, emit func(...string)) error {
+func openGate(name string) chan bool {
 	gate := make(chan bool)
-	gates.Store(key, gate)
+	gates.Store(name, gate)
+	return gate
+}
+
+func parseSeconds(word string) time.Duration {
+	seconds, _ := strconv.ParseFloat(word, 64)
+	return time.Duration(seconds * 1e9)
+}
+
+func sell(ctx context.Context, client *gossip.Client, key, mode string, emit func(...string)) error {
+	gate := openGate(key)
 	report := func(_ any, err error) string {
 		return map[bool]string{true: "confirmed", false: cmp.Or(gossip.Reason(err), "-")}[err == nil]
 	}

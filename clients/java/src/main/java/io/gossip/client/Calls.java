@@ -7,6 +7,7 @@ import com.google.protobuf.ExtensionLite;
 import com.google.protobuf.Message;
 import io.gossip.v1.ClusterServiceWaitForCopiesRequest;
 import io.gossip.v1.Common;
+import io.gossip.v1.KeyValueServiceApplyResponse;
 import io.gossip.v1.MethodRule;
 import io.gossip.v1.Retry;
 import io.gossip.v1.Session;
@@ -22,16 +23,16 @@ import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.CompletionException;
 import java.util.concurrent.Semaphore;
+import java.util.regex.Pattern;
 
 /** Starts unary calls, and completes their requests as the method's rule in the schema requires. */
 final class Calls {
   // This type selects the overload of getExtension that every protobuf-java has. Early 4.x versions lack the others.
   private static final ExtensionLite<MethodOptions, MethodRule> RULE = Common.rule;
+  private static final Pattern DATA_METHOD = Pattern.compile("gossip\\.v1\\.(KeyValue|Counter|Set|Event)Service/(?!.*(Window|Hit|Limit)).*");
 
   private final Connection connection;
   private final boolean hasSeveralAddresses;
-  private final WriteLog clientWrites = new WriteLog();
-  private final LatestWrites latestWrites = new LatestWrites();
 
   Calls(Connection connection, boolean hasSeveralAddresses) {
     this.connection = connection;
@@ -44,18 +45,13 @@ final class Calls {
         : Retry.RETRY_NEVER;
   }
 
-  /** Returns the logs of the calling thread. */
-  OwnWrites findWrites(Receipt receipt) {
-    return new OwnWrites(clientWrites, latestWrites, Thread.currentThread(), receipt);
-  }
-
   /** Blocks until the call has succeeded, or cannot succeed before the deadline. */
   <Q, R> R call(MethodDescriptor<Q, R> method, Q request, Deadline deadline, Receipt receipt) {
     if (Thread.currentThread().isInterrupted()) {
       throw GossipException.afterInterrupt();
     }
     try (var context = Context.current().withCancellation()) {
-      var result = start(method, request, CallOptions.DEFAULT.withDeadline(deadline), context, findWrites(receipt));
+      var result = start(method, request, CallOptions.DEFAULT.withDeadline(deadline), context, receipt);
       // In the common ForkJoinPool, the future's own wait would run other tasks inside this call, with the caller's locks held.
       var ended = new Semaphore(0);
       var unused = result.whenComplete((response, error) -> ended.release());
@@ -77,7 +73,7 @@ final class Calls {
   /** Never blocks. The options must have a deadline. The result completes in a thread that must not run the application's code. */
   @SuppressWarnings("unchecked") // a message's builder builds the same type
   <Q, R> CompletableFuture<R> start(
-      MethodDescriptor<Q, R> method, Q given, CallOptions options, Context context, OwnWrites writes, ClientInterceptor... interceptors) {
+      MethodDescriptor<Q, R> method, Q given, CallOptions options, Context context, Receipt receipt, ClientInterceptor... interceptors) {
     Retry rule = findRule(method);
     if (rule == Retry.RETRY_NODE_LOCAL && hasSeveralAddresses) {
       String problem = method.getBareMethodName() + " acts on one node; create a client with only its address";
@@ -85,33 +81,41 @@ final class Calls {
     }
     Q request = given;
     boolean canRepeat = rule == Retry.RETRY_READ_ONLY || rule == Retry.RETRY_IDEMPOTENT || rule == Retry.RETRY_WITH_REQUEST_ID;
-    boolean isOwnWait = given instanceof ClusterServiceWaitForCopiesRequest wait && !wait.hasSession();
-    boolean coversClient = isOwnWait && writes.toReceiptSession().isEmpty();
-    long writesBefore = coversClient ? latestWrites.countWrites() : 0;
     if (rule == Retry.RETRY_WITH_REQUEST_ID) {
       request = (Q) withRequestId((Message) given, options.getDeadline());
-    } else if (isOwnWait) {
-      var session = writes.toWaitSession();
-      canRepeat = session.isPresent(); // without a session, another node would vouch for other writes
-      request = (Q) withSession((Message) given, session);
     }
     if (request instanceof Message message) { // also a write: a delete does nothing at a node that still lacks the key
-      request = (Q) withSession(message, writes.toReceiptSession());
+      request = (Q) withSession(message, receipt);
     }
-    return new RetriedCall<>(connection, method, request, options, context, canRepeat, interceptors).start().whenComplete((response, error) -> {
-      if (error == null && coversClient) {
-        latestWrites.recordConfirmation(writesBefore);
-      } else if (error == null) {
-        writes.recordResponse(method, given, response);
-      } else if (coversClient) {
-        writes.recordLoss(GossipException.from(error));
+    if (request instanceof ClusterServiceWaitForCopiesRequest wait && !wait.hasSession()) {
+      if (!wait.getAllWrites()) {
+        String problem = "a wait for copies needs the receipt of its writes; make the writes and the wait with one view from withReceipt";
+        return CompletableFuture.failedFuture(new GossipException(Status.INVALID_ARGUMENT, problem));
       }
-    });
+      canRepeat = false; // another node would vouch for other writes
+    }
+    return new RetriedCall<>(connection, method, request, options, context, canRepeat, interceptors).start()
+        .whenComplete((response, error) -> recordWrite(receipt, method, response));
   }
 
-  static Message withSession(Message request, Optional<Session> session) {
+  /** Adds the writes of a receipt, which may be null, to a request that takes a session and has none. */
+  static Message withSession(Message request, Receipt receipt) {
+    var session = Optional.ofNullable(receipt).flatMap(Receipt::session);
     var field = request.getDescriptorForType().findFieldByName("session");
     return session.isEmpty() || field == null || request.hasField(field) ? request : request.toBuilder().setField(field, session.get()).build();
+  }
+
+  /** Adds a response to a receipt, which may be null, if it is that of a write. Hits and registrations are expendable. */
+  static void recordWrite(Receipt receipt, MethodDescriptor<?, ?> method, Object response) {
+    if (receipt == null || !(response instanceof Message message) || findRule(method) == Retry.RETRY_READ_ONLY
+        || !DATA_METHOD.matcher(method.getFullMethodName()).matches()
+        || (response instanceof KeyValueServiceApplyResponse applied && applied.hasConflict())) {
+      return;
+    }
+    var field = message.getDescriptorForType().findFieldByName("session");
+    if (field != null && message.getField(field) instanceof Session session) {
+      receipt.add(session);
+    }
   }
 
   /** Makes a request count once however often it is sent. The ID tells the nodes for how many seconds to remember it. */

@@ -19,19 +19,19 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
   private final MethodDescriptor<Q, R> method;
   private final CallOptions options;
   private final Deadline deadline; // for finding a node
-  private final OwnWrites writes;
+  private final Receipt receipt; // null unless the caller has one
   private final Context context = Context.current();
   private final Context.CancellableContext search = context.withCancellation();
   private final Queue<Consumer<ClientCall<Q, R>>> pending = new ArrayDeque<>();
   private volatile ClientCall<Q, R> call; // null until the client has a node
   private boolean hasFailed;
 
-  DelayedCall(Connection connection, MethodDescriptor<Q, R> method, CallOptions options, Deadline deadline, OwnWrites writes) {
+  DelayedCall(Connection connection, MethodDescriptor<Q, R> method, CallOptions options, Deadline deadline, Receipt receipt) {
     this.connection = connection;
     this.method = method;
     this.options = options;
     this.deadline = deadline;
-    this.writes = writes;
+    this.receipt = receipt;
   }
 
   @Override
@@ -39,7 +39,7 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
     var recording = new ForwardingClientCallListener.SimpleForwardingClientCallListener<R>(listener) {
       @Override
       public void onMessage(R response) {
-        writes.recordResponse(method, null, response);
+        Calls.recordWrite(receipt, method, response);
         super.onMessage(response);
       }
     };
@@ -90,7 +90,7 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
   @Override
   @SuppressWarnings("unchecked") // a message's builder builds the same type
   public void sendMessage(Q message) {
-    Q request = message instanceof Message given ? (Q) Calls.withSession(given, writes.toReceiptSession()) : message;
+    Q request = message instanceof Message given ? (Q) Calls.withSession(given, receipt) : message;
     submit(real -> real.sendMessage(request));
   }
 

@@ -33,6 +33,14 @@ public final class GossipException extends StatusRuntimeException {
     this(status.withDescription(message), null, false);
   }
 
+  /** Returns an error that the client has found by itself, in the form of a node's error. */
+  static GossipException aborted(String reason, String message) {
+    var trailers = new Metadata();
+    var info = ErrorInfo.newBuilder().setDomain("gossip-grpc").setReason(reason).build();
+    trailers.put(DETAILS, com.google.rpc.Status.newBuilder().setCode(Status.Code.ABORTED.value()).setMessage(message).addDetails(Any.pack(info)).build());
+    return new GossipException(Status.ABORTED.withDescription(message), trailers, false);
+  }
+
   /** Returns the error of an interrupted wait, and restores the thread's flag. */
   static GossipException afterInterrupt() {
     Thread.currentThread().interrupt();
@@ -108,6 +116,12 @@ public final class GossipException extends StatusRuntimeException {
       case RESOURCE_EXHAUSTED -> getMessage().contains("larger than max"); // otherwise an overloaded server
       default -> hasBadCertificate();
     };
+  }
+
+  /** Whether a later call may succeed although nobody changes the request or a setting. */
+  boolean isOutage() {
+    var codes = Set.of(Status.Code.UNAVAILABLE, Status.Code.DEADLINE_EXCEEDED, Status.Code.RESOURCE_EXHAUSTED);
+    return reason().isEmpty() ? !isPermanent() : codes.contains(getStatus().getCode()) || reason().equals("OUTCOME_UNKNOWN");
   }
 
   /** Whether another node may accept what this one has rejected. After the excepted reasons, the node itself is healthy. */

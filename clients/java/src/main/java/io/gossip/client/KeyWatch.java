@@ -13,8 +13,8 @@ public final class KeyWatch extends ResumingStream {
   private final Consumer<KeyChange> onChange;
   private final Replica replica = new Replica();
 
-  KeyWatch(Connection connection, String prefix, Consumer<KeyChange> onChange) {
-    super(connection, "watch of '" + prefix + "'");
+  KeyWatch(Connection connection, String prefix, Consumer<KeyChange> onChange, Consumer<GossipException> onDenied) {
+    super(connection, "watch of '" + prefix + "'", Objects.requireNonNull(onDenied, "onDenied"));
     this.prefix = Objects.requireNonNull(prefix, "prefix");
     this.onChange = Objects.requireNonNull(onChange, "onChange");
   }

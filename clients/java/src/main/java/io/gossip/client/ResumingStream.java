@@ -35,8 +35,16 @@ public abstract class ResumingStream implements AutoCloseable {
   private volatile Runnable wakeReader = () -> {};
   private boolean isReady;
   private volatile GossipException failure; // until the next response
+  private final Consumer<GossipException> onDenied; // null if the stream waits for its permission instead
+  private volatile GossipException denial;
+  private boolean hasResponse; // in the current call
 
   ResumingStream(Connection connection, String name) {
+    this(connection, name, null);
+  }
+
+  ResumingStream(Connection connection, String name, Consumer<GossipException> onDenied) {
+    this.onDenied = onDenied;
     this.connection = connection;
     this.name = name;
   }
@@ -81,7 +89,9 @@ public abstract class ResumingStream implements AutoCloseable {
 
   /** Why no node serves the stream at the moment. */
   public Optional<GossipException> problem() {
-    if (open.isCancelled()) {
+    if (denial != null) {
+      return Optional.of(denial);
+    } else if (open.isCancelled()) {
       return Optional.of(new GossipException(Status.CANCELLED, "the " + name + " is closed"));
     }
     return connection.isUp() ? Optional.ofNullable(failure) : Optional.of(connection.problem());
@@ -127,6 +137,18 @@ public abstract class ResumingStream implements AutoCloseable {
     open.addListener(ended -> action.run(), Runnable::run);
   }
 
+  final void checkPermission() {
+    if (denial != null) {
+      throw denial.withEffect(false); // a copy with the caller's stack trace
+    }
+  }
+
+  private boolean hasBeenReady() {
+    synchronized (lock) {
+      return isReady;
+    }
+  }
+
   final void markReady() {
     synchronized (lock) {
       isReady = true;
@@ -168,6 +190,7 @@ public abstract class ResumingStream implements AutoCloseable {
       public void onMessage(R response) {
         events.add(() -> {
           failure = null;
+          hasResponse = true;
           watchdog.onResponse(response);
           onResponse.accept(response);
           call.request(1);
@@ -219,10 +242,17 @@ public abstract class ResumingStream implements AutoCloseable {
     try {
       for (int failures = 0; !open.isCancelled() && !connection.isClosed(); ) {
         Link link = null;
+        hasResponse = false;
         try {
           link = connection.awaitLink(Times.after(Duration.ofSeconds(1)));
           followAt(link);
         } catch (GossipException error) {
+          // Only the denial of a new call means that nothing is left, because a call also ends if it loses a part.
+          if (onDenied != null && !hasResponse && error.reason().equals("PERMISSION_DENIED") && hasBeenReady()) {
+            denial = error;
+            notifyListener(() -> onDenied.accept(error));
+            return;
+          }
           boolean isNew = failure == null || !failure.reason().equals(error.reason());
           failures = isNew ? 0 : failures + 1;
           failure = error;

@@ -1,6 +1,5 @@
 package io.gossip.client;
 
-import io.gossip.v1.KeyValueServiceApplyRequest;
 import io.gossip.v1.Retry;
 import io.grpc.Attributes;
 import io.grpc.CallOptions;
@@ -56,8 +55,8 @@ final class RetriedCall<Q, R> {
     isInDoubt = isInDoubt || (Calls.findRule(method) != Retry.RETRY_READ_ONLY && wasSent && error.leavesDoubt());
     connection.report(link, error);
     boolean isSafe = !error.reason().isEmpty() || canRepeat || !wasSent || error.isUnstarted();
-    // For other methods, such as Ping, an unreachable member is the result.
-    boolean isResult = error.reason().equals("MEMBER_UNREACHABLE") && !(request instanceof KeyValueServiceApplyRequest);
+    // Another member takes over from the deciding one. For other methods, such as Ping, an unreachable member is the result.
+    boolean isResult = error.reason().equals("MEMBER_UNREACHABLE") && !method.getFullMethodName().matches(".*\\.(KeyValue|Lock)Service/.*");
     if (error.isPermanent() || !isSafe || isResult || context.isCancelled()) {
       fail(error.describe(link.address));
       return;

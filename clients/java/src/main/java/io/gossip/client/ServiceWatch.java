@@ -16,6 +16,7 @@ import java.util.Comparator;
 import java.util.HashMap;
 import java.util.List;
 import java.util.Map;
+import java.util.Objects;
 import java.util.function.Consumer;
 
 /**
@@ -46,14 +47,19 @@ public final class ServiceWatch extends ResumingStream {
   private Map<Key, Instance> published;
   private volatile List<Instance> instances = List.of();
 
-  ServiceWatch(Connection connection, DiscoveryServiceWatchRequest request, Consumer<List<Instance>> onChange) {
-    super(connection, "watch of " + request.getService());
+  ServiceWatch(Connection connection, DiscoveryServiceWatchRequest request, Consumer<List<Instance>> onChange, Consumer<GossipException> onDenied) {
+    super(connection, "watch of " + request.getService(), Objects.requireNonNull(onDenied, "onDenied"));
     this.request = request.toBuilder().setReportSync(true).setAllowDeltas(true).build();
     listener = new StateListener(this, () -> onChange.accept(instances));
   }
 
-  /** Returns the latest list, nearest first, and equally near instances in random order. It is empty until the watch is ready. */
+  /**
+   * Returns the latest list, nearest first, and equally near instances in random order. It is empty until the watch is ready.
+   *
+   * @throws GossipException if the watch has ended because its token has lost the permission
+   */
   public List<Instance> instances() {
+    checkPermission();
     return instances;
   }
 

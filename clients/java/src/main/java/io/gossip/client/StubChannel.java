@@ -39,14 +39,13 @@ final class StubChannel extends Channel {
     Deadline deadline = Objects.requireNonNullElseGet(options.getDeadline(), defaultDeadline);
     return method.getType() == MethodDescriptor.MethodType.UNARY
         ? new UnaryCall<>(method, options.withDeadline(deadline))
-        : new DelayedCall<>(connection, method, options, deadline, calls.findWrites(receipt));
+        : new DelayedCall<>(connection, method, options, deadline, receipt);
   }
 
   @SuppressWarnings("FutureReturnValueIgnored") // the listener gets the outcome
   private final class UnaryCall<Q, R> extends ClientCall<Q, R> {
     private final MethodDescriptor<Q, R> method;
     private final CallOptions options;
-    private final OwnWrites writes = calls.findWrites(receipt);
     private final Context.CancellableContext context = Context.current().withCancellation();
     private final CompletableFuture<R> result = new CompletableFuture<>();
     private final AtomicReference<Metadata> responseHeaders = new AtomicReference<>();
@@ -89,7 +88,7 @@ final class StubChannel extends Channel {
     public void halfClose() {
       var attach = MetadataUtils.newAttachHeadersInterceptor(headers);
       var capture = MetadataUtils.newCaptureMetadataInterceptor(responseHeaders, trailers);
-      calls.start(method, request, options, context, writes, attach, capture).whenComplete((response, failure) -> {
+      calls.start(method, request, options, context, receipt, attach, capture).whenComplete((response, failure) -> {
         if (failure == null) {
           result.complete(response);
         } else {

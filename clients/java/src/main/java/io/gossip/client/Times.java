@@ -1,5 +1,6 @@
 package io.gossip.client;
 
+import io.grpc.Context;
 import io.grpc.Deadline;
 import java.time.Duration;
 import java.time.Instant;
@@ -14,6 +15,20 @@ final class Times {
 
   static Deadline after(Duration duration) {
     return Deadline.after(TimeUnit.NANOSECONDS.convert(duration), TimeUnit.NANOSECONDS);
+  }
+
+  /** A gRPC server's handler passes its own deadline on. */
+  static Deadline forCall(Duration timeout) {
+    Deadline inherited = Context.current().getDeadline();
+    return inherited == null ? after(timeout) : inherited.minimum(after(timeout));
+  }
+
+  static void pause(long millis) {
+    try {
+      Thread.sleep(millis);
+    } catch (InterruptedException interrupted) {
+      throw GossipException.afterInterrupt();
+    }
   }
 
   static Duration toDuration(com.google.protobuf.Duration duration) {

@@ -1,0 +1,254 @@
+// Holds a lock, and follows its holders. LockService in lock.proto states the rules.
+import { randomUUID } from "node:crypto";
+import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
+import { status } from "@grpc/grpc-js";
+import { call, createTimeoutError } from "./calls.js";
+import type { Connection } from "./connection.js";
+import { GossipError, isTransient } from "./errors.js";
+import { LockService, type Hold as WireHold } from "./gen/gossip/v1/lock_pb.js";
+import { createScope, pause } from "./waiting.js";
+
+/** The share of the TTL for which a hold is valid despite clocks that drift. */
+const TRUSTED_SHARE = 0.99;
+/** The share of the TTL after which a hold is renewed. */
+const RENEWAL_SHARE = 1 / 3;
+const RETRY_DELAY = 100;
+const MIN_RENEWAL_TIMEOUT = 50;
+/** The most milliseconds that one call waits for a change. */
+const MAX_POLL = 10_000;
+/** The milliseconds after which a wait reads the clock again, because timers stand still while the machine is suspended. */
+const MAX_SLEEP = 250;
+
+export interface LockOptions {
+  /** The milliseconds for which the lock outlives a crash of this process: 1,000 to 60,000. Default: 15,000. */
+  ttl?: number;
+  /** Text for other clients, such as a leader's address. */
+  value?: string;
+  /** The most milliseconds to wait for another holder, or through an outage. 0 tries once. Default: no limit. */
+  wait?: number;
+  /** Ends the wait, and aborts the hold's signal. The lock stays held until the work has ended. */
+  signal?: AbortSignal;
+}
+
+/** A hold of a lock, as the connected node knows it. */
+export interface LockInfo {
+  readonly name: string;
+  /** The fencing token, which is greater than that of every earlier hold. */
+  readonly token: number;
+  /** What the holder has published. */
+  readonly value: string;
+}
+
+/** A lock that this client holds, and renews. */
+export interface Hold extends LockInfo {
+  /** Aborts before anyone else can acquire the lock. After a loss, its reason is a `GossipError` with `LOCK_LOST`. */
+  readonly signal: AbortSignal;
+  /** Whether the hold is certainly still valid. Once this is false, it stays false. */
+  readonly isHeld: boolean;
+}
+
+/** Returns the milliseconds since now. It also asks the wall clock, because the monotonic one does not count a suspend. */
+function startStopwatch(): () => number {
+  const [monotonic, wall] = [performance.now(), Date.now()];
+  return () => Math.max(performance.now() - monotonic, Date.now() - wall);
+}
+
+class RenewedHold implements Hold {
+  readonly name: string;
+  readonly token: number;
+  readonly value: string;
+  readonly #connection: Connection;
+  readonly #ttl: number;
+  readonly #ended = new AbortController();
+  readonly #work: AbortController;
+  /** The time since the last request that has succeeded was sent. */
+  #age: () => number;
+  #problem: GossipError | undefined;
+
+  constructor(connection: Connection, granted: WireHold, age: () => number, signal: AbortSignal | undefined) {
+    ({ name: this.name, token: this.token, value: this.value } = describeHold(granted));
+    this.#connection = connection;
+    this.#ttl = readTtl(granted);
+    this.#age = age;
+    this.#work = createScope(signal, this.#ended.signal);
+    void this.#renew();
+    void this.#awaitLoss();
+  }
+
+  // Both read the clock, because after a pause of the event loop their caller may run before any timer.
+  get signal(): AbortSignal {
+    this.#check();
+    return this.#work.signal;
+  }
+
+  get isHeld(): boolean {
+    return this.#check() > 0;
+  }
+
+  /** Ends the hold, and returns the error of an earlier loss. If no node hears of it, the lock is free after its TTL. */
+  async release(): Promise<GossipError | undefined> {
+    const loss = this.isHeld ? undefined : this.#ended.signal.reason;
+    this.#ended.abort();
+    const { settings } = this.#connection;
+    const request = { name: this.name, token: BigInt(this.token) };
+    const timeout = Math.min(settings.timeout, this.#ttl);
+    await call(this.#connection, LockService.method.unlock, request, { timeout }).catch((error) =>
+      settings.warn(`the lock ${this.name} stays held until its TTL ends: ${error.message}`),
+    );
+    return loss;
+  }
+
+  /** Returns the milliseconds for which the hold is certainly valid, and signals a loss. */
+  #check(): number {
+    if (this.#ended.signal.aborted) return 0;
+    const { closed } = this.#connection;
+    const left = TRUSTED_SHARE * this.#ttl - this.#age();
+    if (left > 0 && this.#problem?.reason !== "LOCK_LOST" && !closed.aborted) return left;
+    const cause =
+      (closed.reason ?? this.#problem)?.message ?? "this process was paused, or its renewal got no response";
+    const message = `the lock ${this.name} was lost: ${cause}`;
+    this.#ended.abort(new GossipError(message, status.ABORTED, { reason: "LOCK_LOST" }));
+    return 0;
+  }
+
+  async #awaitLoss(): Promise<void> {
+    for (let left = this.#check(); left; left = this.#check())
+      await pause(Math.min(left, MAX_SLEEP), this.#ended.signal);
+  }
+
+  /** Retries any error until the hold ends. */
+  async #renew(): Promise<void> {
+    const { signal } = this.#ended;
+    const request = { name: this.name, token: BigInt(this.token) };
+    for (let left = this.#check(); left; left = this.#check()) {
+      const untilRenewal = RENEWAL_SHARE * this.#ttl - this.#age();
+      if (untilRenewal > 0) {
+        await pause(Math.min(untilRenewal, MAX_SLEEP), signal);
+        continue;
+      }
+      const age = startStopwatch();
+      const timeout = Math.max(Math.min(left / 2, this.#connection.settings.timeout), MIN_RENEWAL_TIMEOUT);
+      try {
+        await call(this.#connection, LockService.method.lock, request, { timeout, signal });
+        if (this.isHeld) this.#age = age;
+        this.#problem = undefined;
+      } catch (error) {
+        this.#problem = error as GossipError;
+        if (this.isHeld) await pause(RETRY_DELAY, signal);
+      }
+    }
+  }
+}
+
+/** Runs some work under a lock, and releases the lock only after the work has ended. */
+export async function runLocked<T>(
+  connection: Connection,
+  name: string,
+  work: (hold: Hold) => T | Promise<T>,
+  options: LockOptions,
+): Promise<T> {
+  if (typeof work !== "function") throw new TypeError("the work must be a function: lock(name, work, options)");
+  const hold = await acquire(connection, name, options);
+  let result: T;
+  try {
+    result = await work(hold);
+  } catch (error) {
+    const loss = await hold.release();
+    throw loss && (error as Error | undefined)?.cause === loss ? loss : error; // Node.js wraps a signal's reason
+  }
+  const loss = await hold.release();
+  if (loss) throw loss;
+  return result;
+}
+
+async function acquire(connection: Connection, name: string, options: LockOptions): Promise<RenewedHold> {
+  if (typeof options !== "object") throw new TypeError(`the options must be an object, such as { ttl: ${options} }`);
+  const { ttl = 15_000, value, wait = Infinity, signal } = options;
+  if (!(ttl >= 1_000 && ttl <= 60_000)) throw new RangeError(`ttl is ${ttl} ms; give 1,000 to 60,000`);
+  if (!(wait >= 0)) throw new RangeError(`wait is ${wait} ms; give at least 0, or omit it to wait without a limit`);
+  const request = { name, holder: randomUUID(), ttl: durationFromMs(Math.ceil(ttl)), value };
+  const giveUpAt = performance.now() + wait;
+  let wasHeld = false;
+
+  async function awaitRelease(error: unknown, age: () => number): Promise<undefined> {
+    const left = giveUpAt - performance.now();
+    if (!(error instanceof GossipError) || error.reason !== "LOCK_HELD" || left <= 0) throw error;
+    const token = Number(error.metadata.token);
+    const seen = await awaitChange(connection, name, token, left, signal);
+    // This node and the deciding member may disagree on the end of the hold.
+    if (wasHeld && seen?.token !== token && age() < RETRY_DELAY) await pause(RETRY_DELAY, signal);
+    wasHeld = true;
+  }
+
+  for (let hasWarned = false; ; ) {
+    const age = startStopwatch();
+    try {
+      const granted = await call(connection, LockService.method.lock, request, { signal }).then(
+        ({ hold }) => hold,
+        (error) => awaitRelease(error, age),
+      );
+      if (!granted) continue;
+      // A slow grant is repeated, which renews it.
+      if (age() < (TRUSTED_SHARE - RENEWAL_SHARE) * ttl) return new RenewedHold(connection, granted, age, signal);
+      if (performance.now() >= giveUpAt + connection.settings.timeout)
+        throw createTimeoutError(`the site grants the lock ${name} too slowly for its TTL; raise ttl`);
+    } catch (error) {
+      if (signal?.aborted || !isOutage(connection, error) || performance.now() >= giveUpAt) throw error;
+      if (!hasWarned) connection.settings.warn(`still trying to acquire the lock ${name}: ${error.message}`);
+      hasWarned = true;
+      await pause(RETRY_DELAY, signal);
+    }
+  }
+}
+
+/** Yields the present hold, and then each different one, until the signal aborts or the client is closed. */
+export async function* watchLock(
+  connection: Connection,
+  name: string,
+  signal: AbortSignal,
+): AsyncGenerator<LockInfo | undefined> {
+  for (let token: number | undefined; !signal.aborted && !connection.closed.aborted; ) {
+    let found: LockInfo | undefined;
+    try {
+      found = await awaitChange(connection, name, token ?? 0, token === undefined ? 0 : MAX_POLL, signal);
+    } catch (error) {
+      if (signal.aborted || connection.closed.aborted) return;
+      if (!isOutage(connection, error)) throw error;
+      await pause(RETRY_DELAY, signal);
+      continue;
+    }
+    if (token === (found?.token ?? 0)) continue;
+    token = found?.token ?? 0;
+    yield found;
+  }
+}
+
+/** Returns a lock's hold once it no longer has this token, or after some milliseconds. */
+async function awaitChange(
+  connection: Connection,
+  name: string,
+  token: number,
+  milliseconds: number,
+  signal: AbortSignal | undefined,
+): Promise<LockInfo | undefined> {
+  const wait = Math.ceil(Math.min(milliseconds, MAX_POLL));
+  const request = { name, afterToken: BigInt(token), wait: wait ? durationFromMs(wait) : undefined };
+  const deadline = Date.now() + wait + connection.settings.timeout;
+  const { hold } = await call(connection, LockService.method.getLock, request, { deadline, signal });
+  return hold && describeHold(hold);
+}
+
+/** Whether a later call may succeed although nobody changes the request or a setting. */
+function isOutage(connection: Connection, error: unknown): error is GossipError {
+  if (!(error instanceof GossipError) || connection.closed.aborted) return false;
+  const isOverload = error.code === status.DEADLINE_EXCEEDED || error.code === status.RESOURCE_EXHAUSTED;
+  return isTransient(error) || error.reason === "OUTCOME_UNKNOWN" || (error.reason !== undefined && isOverload);
+}
+
+function describeHold({ name, token, value }: WireHold): LockInfo {
+  return { name, token: Number(token), value };
+}
+
+function readTtl({ ttl }: WireHold): number {
+  return ttl ? durationMs(ttl) : 0;
+}

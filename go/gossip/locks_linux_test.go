@@ -1,0 +1,39 @@
+package gossip_test
+
+import (
+	"context"
+	"testing"
+	"time"
+
+	"google.golang.org/grpc/codes"
+	"google.golang.org/grpc/status"
+
+	"github.com/gossip-grpc/gossip-grpc/go/gossip"
+)
+
+func TestAContextEndsTheWorkButOnlyReleaseFreesTheLock(t *testing.T) {
+	t.Parallel()
+	_, client := startCluster(t, 1)
+	ctx, cancel := context.WithCancel(bounded(t))
+	hold := must(client.Lock(ctx, "job", gossip.WithLockTTL(3*time.Second)))
+	time.AfterFunc(100*time.Millisecond, cancel)
+	if _, err := client.Lock(ctx, "job"); status.Code(err) != codes.Canceled {
+		t.Error("the waiter:", err)
+	}
+	<-hold.Context().Done()
+	if _, err := client.Lock(bounded(t), "job", gossip.WithLockWait(4*time.Second)); gossip.Reason(err) != "LOCK_HELD" {
+		t.Error("the hold was not renewed:", err)
+	}
+	must(0, hold.Release())
+	must(0, hold.Release())
+
+	next := must(client.Lock(bounded(t), "job", gossip.WithLockWait(0)))
+	written := must(client.Apply(next.Context(), gossip.Transaction{Hold: next, PutBytes: map[string][]byte{"bytes": {0xff}}}))
+	if value, _, _ := client.Get(bounded(t), "bytes", gossip.Linearizable()); value != "\xff" || written["bytes"].Dot == nil {
+		t.Error(value, written)
+	}
+	client.Close()
+	if cause := context.Cause(next.Context()); gossip.Reason(cause) != "LOCK_LOST" || next.Release() != cause {
+		t.Error("after Close:", cause)
+	}
+}

@@ -1,0 +1,357 @@
+"""The libraries' contract for locks and transactions. `make clients` runs this file."""
+
+import asyncio
+import itertools
+import os
+import re
+import signal
+import subprocess
+import time
+from collections import Counter
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.client.operations.locks import release_lock
+from gossip_grpc.errors import NotReadyError, Reason
+from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
+from tests.stock_clients.contract_programs import LANGUAGES, build_program
+from tests.stock_clients.operations import expect_last, open_streams
+from tests.stock_clients.shops import ROOT
+from tests.support.networks import eventually
+from tests.support.nodes import config, until
+from tests.support.processes import DEADLINE, settle
+
+TTL = 3
+SIGNAL_DELAY = 0.5
+"""Seconds in which a program on a busy machine reports the loss of its hold."""
+
+_gates = itertools.count()
+
+
+class Task:
+    """A stream of a program that awaits its gate."""
+
+    def __init__(self, program, verb, *words):
+        self.program, self.gate = program, f"gate-{next(_gates)}"
+        self.responses = program.send(verb, self.gate, *words)
+
+    def __repr__(self):
+        return f"{self.program}: {[one.words for one in self.responses]}"
+
+    @property
+    def events(self):
+        """The first word of each item, or the reason of an error."""
+        return [one.words[0] for one in self.responses]
+
+    @property
+    def token(self):
+        return int(self.responses[0].words[1])
+
+    async def expect(self, *events):
+        await until(lambda: len(self.responses) >= len(events) or self.events != list(events[: len(self.events)]))
+        assert self.events == list(events), self
+        return self
+
+    async def finish(self, event):
+        before = self.events
+        await self.program.call("proceed", self.gate)
+        await self.expect(*before, event)
+
+
+def request_lock(program, name=None, *, ttl=TTL, wait="-", value="''"):
+    """By default, each program has a lock of its own."""
+    return Task(program, "hold", program if name is None else name, ttl, wait, value)
+
+
+async def acquire_each(programs, **options):
+    return await asyncio.gather(*(request_lock(program, **options).expect("held") for program in programs))
+
+
+@pytest.fixture
+async def voters(start_node, tmp_path):
+    """Three voters, of which the first decides."""
+    nodes = {}
+    for name in "abc":
+        seeds = [f"--join={one.peer_address}" for one in nodes.values()]
+        nodes[name] = await start_node(name, "--initial-voters=a,b,c", "--data-dir", tmp_path / name, *seeds)
+    await settle(list(nodes.values()))
+    async with nodes["a"].client() as client:
+        await client.kv.create("ready", "", timeout=60)
+        return [nodes.pop((await client.status()).deciding_member), *nodes.values()]
+
+
+@pytest.fixture
+def calls(monkeypatch):
+    """Counts the conditional calls at the nodes of this process, by their kind."""
+    counts, decide = Counter(), ConditionalWrites.decide
+
+    async def count(self, request, context):
+        counts.update(field.name for field, _ in request.ListFields())
+        return await decide(self, request, context)
+
+    monkeypatch.setattr(ConditionalWrites, "decide", count)
+    return counts
+
+
+async def test_one_waiter_at_a_time_takes_over_with_a_greater_token(node, connect, calls):
+    programs = await connect(node.client_address)
+    waiting, tokens = [request_lock(program, "job", ttl=60) for program in programs * 3], []
+    while waiting:
+        await until(lambda: any(task.responses for task in waiting))
+        await asyncio.sleep(0.3)  # a second holder would show up meanwhile
+        [holder] = [task for task in waiting if task.responses]
+        assert (await node.get_lock("job")).token == holder.token
+        tokens.append(holder.token)
+        waiting.remove(holder)
+        released_at = time.monotonic()
+        await holder.finish("released")
+        await until(lambda: not waiting or any(task.responses for task in waiting))
+        assert time.monotonic() - released_at < 5, "the waiters have slept through a release"
+        assert await holder.program.call("holds", holder.gate) == ["false"]
+    assert tokens == sorted(set(tokens))
+    assert calls["lock"] <= len(tokens) ** 2, "the waiters poll"
+
+
+async def test_a_hold_is_renewed_past_its_ttl_and_a_limited_wait_ends(node, connect, calls):
+    programs = await connect(node.client_address)
+    holds = await acquire_each(programs)
+    await asyncio.sleep(2 * TTL)
+    assert calls["lock"] <= 8 * len(programs), "a hold needs three renewals in each TTL"
+    for program, hold in zip(programs, [*holds[1:], holds[0]], strict=True):
+        for wait in (0, 1):
+            asked_at = time.monotonic()
+            refused = await request_lock(program, hold.program, wait=wait).expect("LOCK_HELD")
+            assert wait <= refused.responses[0].arrived_at - asked_at < wait + 0.9, refused
+    for hold in holds:
+        assert (await node.get_lock(hold.program.name)).token == hold.token
+        await hold.finish("released")
+    assert await node.locks() == []
+
+
+async def test_a_waiter_takes_over_from_a_paused_holder_whose_write_is_then_fenced(node, connect):
+    programs, standbys = await connect(node.client_address), await connect(node.client_address)
+    holds = await acquire_each(programs)
+    for hold in holds:
+        await hold.program.call("fenced", hold.gate, hold.program, "early")
+    successors = [request_lock(program) for program in standbys]
+    for program in programs:
+        program.send_signal(signal.SIGSTOP)
+    for hold, successor in zip(holds, successors, strict=True):
+        assert (await successor.expect("held")).token > hold.token
+        first_look = hold.program.send("holds", hold.gate)
+        hold.program.send_signal(signal.SIGCONT)
+        await hold.expect("held", "lost")
+        await until(lambda first_look=first_look: first_look)
+        assert first_look[0].words == ["false"], hold
+        assert (await hold.program.attempt("fenced", hold.gate, hold.program, "late")).words[:2] == ["LOCK_LOST", "no"]
+        assert (await node.kv.get(hold.program.name)).value == "early"
+        await hold.finish("LOCK_LOST")
+        assert (await node.get_lock(hold.program.name)).token == successor.token
+
+
+@pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["hung", "killed"])
+async def test_a_holder_without_a_node_loses_its_lock_in_time_and_for_good(start_node, connect, fault):
+    node = await start_node("a")
+    holds = await acquire_each(await connect(node.client_address))
+    node.process.send_signal(fault)
+    failed_at = time.monotonic()
+    for hold in holds:
+        held, lost = (await hold.expect("held", "lost")).responses
+        assert held.arrived_at + TTL * 2 / 3 < lost.arrived_at < failed_at + TTL + SIGNAL_DELAY, hold
+    if fault == signal.SIGSTOP:
+        node.process.send_signal(signal.SIGCONT)
+        await acquire_each([hold.program for hold in holds])
+    for hold in holds:
+        assert await hold.program.call("holds", hold.gate) == ["false"]
+    await asyncio.gather(*(hold.finish("LOCK_LOST") for hold in holds))
+
+
+async def test_the_deadline_counts_from_the_request_and_not_from_its_response(node, connect, monkeypatch):
+    ttl, decide, decided_at = 6, ConditionalWrites.decide, {}
+
+    async def respond_late(self, request, context):
+        """Each hold gets its grant and one renewal."""
+        times = decided_at.setdefault(request.lock.name, [])
+        if len(times) == 2:
+            await asyncio.Event().wait()
+        times.append(time.monotonic())
+        response = await decide(self, request, context)
+        await asyncio.sleep(2 * SIGNAL_DELAY)
+        return response
+
+    monkeypatch.setattr(ConditionalWrites, "decide", respond_late)
+    for hold in await acquire_each(await connect(node.client_address), ttl=ttl):
+        lost = (await hold.expect("held", "lost")).responses[-1]
+        granted, renewed = decided_at[hold.program.name]
+        assert renewed - granted < ttl / 3 + SIGNAL_DELAY, hold
+        assert abs(lost.arrived_at - renewed - ttl) < SIGNAL_DELAY, hold
+
+
+async def test_a_hold_that_an_admin_has_ended_is_lost_at_its_next_renewal(node, connect):
+    holds = await acquire_each(await connect(node.client_address), ttl=9)
+    for hold in holds:
+        await node.run(release_lock(hold.program.name, hold.token))
+    for hold in holds:
+        held, lost = (await hold.expect("held", "lost")).responses
+        assert lost.arrived_at - held.arrived_at < 6, hold
+    assert await node.locks() == []
+
+
+@pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["hung", "killed"])
+async def test_holders_waiters_and_followers_survive_a_failover(voters, connect, fault):
+    programs, ttl = await connect(*(node.client_address for node in voters)), 15
+    holds = await acquire_each(programs, ttl=ttl, value="first")
+    waiters = [request_lock(program, ttl=60, value="second") for program in programs]
+    leaders = [open_streams([program], "leader", program) for program in programs]
+    for hold, leader in zip(holds, leaders, strict=True):
+        await expect_last(leader, str(hold.token), "first")
+    await asyncio.sleep(ttl / 3 - 1)  # the fault then meets a renewal
+    voters[0].process.send_signal(fault)
+    await asyncio.sleep(ttl)
+    for hold, waiter, leader in zip(holds, waiters, leaders, strict=True):
+        assert (hold.events, waiter.events) == (["held"], []), (hold, waiter)
+        await hold.program.call("fenced", hold.gate, hold.program, "still")
+        await hold.finish("released")
+        await expect_last(leader, str((await waiter.expect("held")).token), "second")
+
+
+async def test_each_call_outlasts_a_change_of_the_deciding_member(node, connect, monkeypatch):
+    decide, is_refused = ConditionalWrites.decide, itertools.cycle([True, False])
+
+    async def refuse_every_other(self, request, context):
+        if next(is_refused):
+            raise NotReadyError("the deciding member has failed", reason=Reason.MEMBER_UNREACHABLE, retry_after=1)
+        return await decide(self, request, context)
+
+    monkeypatch.setattr(ConditionalWrites, "decide", refuse_every_other)
+    for program in await connect(node.client_address):
+        await (await request_lock(program, ttl=60, wait=0).expect("held")).finish("released")
+        assert await program.call("read", "linearizable", "key") == ["key="]
+    assert await node.locks() == []
+
+
+async def test_a_follower_sees_each_leader_and_the_time_without_one(node, connect):
+    programs = await connect(node.client_address)
+    leaders, expected = open_streams(programs, "leader", "leader"), [[]]
+    for program in programs:
+        await expect_last(leaders)
+        hold = await request_lock(program, "leader", value=program.name).expect("held")
+        expected += [[str(hold.token), program.name], []]
+        await expect_last(leaders, *expected[-2])
+        await asyncio.sleep(TTL / 2)  # a renewal is no change
+        await hold.finish("released")
+    await expect_last(leaders)
+    assert {one: [item.words for item in items] for one, items in leaders.items()} == dict.fromkeys(programs, expected)
+
+
+async def test_bad_input_fails_at_once_although_the_wait_has_no_limit(node, connect):
+    cases = [
+        ({"name": "''"}, "name"),
+        ({"name": "n" * 501}, "name"),
+        ({"value": "v" * 1025}, "value"),
+        ({"wait": -1}, "wait"),
+        *(({"ttl": ttl}, "ttl") for ttl in (0, -1, 0.5, 61)),
+    ]
+    for program in await connect(node.client_address):
+        for options, field in cases:
+            task = request_lock(program, **options)
+            await until(lambda task=task: task.responses)
+            assert (task.responses[0].kind, field in " ".join(task.responses[0].words)) == ("error", True), task
+        for words in (("leader", "''"), ("read", "local"), ("read", "local", *range(101)), ("confirm", "''")):
+            assert (await program.attempt(*words)).words[0] == "INVALID_ARGUMENT", (program, words)
+    assert await node.locks() == []
+
+
+async def test_a_site_without_voters_is_asked_once_and_still_serves_local_reads(node, stack, connect, calls):
+    await stack.enter_async_context(Node(config(node_id="second", join=(node.peer_address,))))
+
+    async def has_joined():
+        return len(await node.members()) == 2
+
+    await eventually(has_joined, lambda: "the second node has not joined")
+    for program in await connect(node.client_address):
+        calls.clear()
+        refused = await request_lock(program).expect("NO_VOTERS")
+        assert "--initial-voters" in " ".join(refused.responses[0].words)
+        assert calls["lock"] == 1, program
+        for words in (("confirm", "key"), ("read", "linearizable", "key"), ("claim", "key", "value")):
+            assert (await program.attempt(*words)).words[:2] == ["NO_VOTERS", "no"], (program, words)
+        assert await program.call("read", "local", "key") == ["key="]
+
+
+async def test_create_returns_its_entry_and_a_taken_key_is_an_error(node, connect):
+    for program in await connect(node.client_address):
+        assert await program.call("confirm", program) == []
+        assert await program.call("claim", program, "first") == ["first"]
+        assert (await program.attempt("claim", program, "second")).words[:2] == ["CONDITION_FAILED", "no"], program
+        assert await program.call("confirm", program) == ["first!"]
+        assert (await node.kv.get(program.name)).expires_at == pytest.approx(time.time() + 600, abs=60)
+
+
+async def test_a_transaction_changes_all_keys_unless_one_that_it_has_read_has_changed(node, connect):
+    for program in await connect(node.client_address):
+        for changed, outcome, keys in (
+            ("old", "CONDITION_FAILED", ["old=2", "new="]),
+            ("new", "CONDITION_FAILED", ["old=1", "new=2"]),
+            ("other", "written", ["old=", "new=1"]),
+        ):
+            await node.kv.apply(put={"old": "1"}, delete=["new"])
+            task = await Task(program, "rename", "old", "new").expect("read")
+            await node.kv.apply(put={changed: "2"})
+            await task.finish(outcome)
+            for mode in ("local", "linearizable"):
+                assert await program.call("read", mode, "old", "new") == keys, program
+
+
+async def test_an_update_never_recreates_an_expired_key_without_a_ttl(node, connect):
+    programs = await connect(node.client_address)
+    keys = {f"{program}/{ttl}": (program, ttl) for program in programs for ttl in ("-", 600)}
+    for key in keys:
+        await node.kv.put(key, "old", ttl=TTL)
+    tasks = {key: await Task(program, "linger", key, ttl).expect("read") for key, (program, ttl) in keys.items()}
+
+    async def have_expired():
+        return not any((await node.kv.get_many(keys)).values())
+
+    await eventually(have_expired, lambda: "the keys do not expire")
+    for key, (_, ttl) in keys.items():
+        await tasks[key].finish("CONDITION_FAILED" if ttl == "-" else "written")
+        entry = await node.kv.get(key, default=None)
+        assert entry is None if ttl == "-" else (entry.value, entry.expires_at is None) == ("+", False), key
+
+    for program in programs:  # a key without a TTL has none to lose
+        await node.kv.put("plain", "old")
+        task = await Task(program, "linger", "plain", "-").expect("read")
+        await node.kv.apply(delete=["plain"])
+        await task.finish("written")
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+async def test_the_program_of_the_guide_runs_its_job_once_after_unknown_outcomes(node, language, tmp_path, monkeypatch):
+    guide = (ROOT / f"docs/{language}.md").read_text().split("\n## Locks and transactions\n")[1]
+    source = re.search(rf"```{language}\n(.*?)```", guide, re.DOTALL)[1]
+    path = (
+        tmp_path
+        / "source"
+        / {"go": "go/main.go", "java": "Bank.java", "python": "program.py"}.get(language, "program.ts")
+    )
+    path.parent.mkdir(parents=True)
+    path.write_text(source.replace("127.0.0.1:7947", node.client_address))
+    command = await asyncio.to_thread(build_program, language, tmp_path, tmp_path / "source", "Bank")
+    decide, lost = ConditionalWrites.decide, []
+
+    async def lose_first_responses(self, request, context):
+        response = await decide(self, request, context)
+        if len(lost) < 3 and b"nightly/" in request.SerializeToString() and not response.response.HasField("conflict"):
+            lost.append(response)
+            raise NotReadyError("the response was lost", reason=Reason.OUTCOME_UNKNOWN)
+        return response
+
+    monkeypatch.setattr(ConditionalWrites, "decide", lose_first_responses)
+    options = {"env": os.environ | {"GOSSIP_ADDRESS": node.client_address}, "text": True, "timeout": DEADLINE}
+    outputs = await asyncio.gather(*(asyncio.to_thread(subprocess.check_output, command, **options) for _ in range(3)))
+    assert (sorted(outputs), len(lost)) == (["", "", "running tonight's job\n"], 3)
+    entries = await node.kv.get_many(["accounts/ann", "accounts/bob", "reports/latest"])
+    assert [entry.value for entry in entries.values()] == ["-30", "30", "done"]
+    assert await node.locks() == []
