@@ -26,11 +26,15 @@ class History:
                 times | {"conditions": conditions, "writes": writes, "outcome": outcome, "conflict": conflict}
             )
 
+    def add_read(self, called, returned, values):
+        """Add a linearizable read."""
+        self.add_call(called, returned, values, {})
+        self.counts["ok"] -= 1  # the tests count the writes of their workload
+
     def add_final_read(self, time, values):
         """Require the values that the nodes have converged on."""
         for keys in self._group_keys():
-            self.add_call(time, time, {key: values.get(key, "") for key in keys}, {})
-            self.counts["ok"] -= 1  # the tests count the calls of their workload
+            self.add_read(time, time, {key: values.get(key, "") for key in keys})
 
     def is_linearizable(self):
         # Calls without a common key cannot affect each other, but one search would try all their interleavings.

@@ -45,6 +45,7 @@ from tests.kubernetes.commands import (
     wait_for_rollout,
     wait_until,
 )
+from tests.kubernetes.locks import check_locks
 from tests.kubernetes.one_address import check_one_address
 from tests.kubernetes.production import check_production
 from tests.kubernetes.voters import check_voters
@@ -540,6 +541,7 @@ PARTS = {
     "clients": check_one_address,
     "branch": check_branch,
     "voters": check_voters,
+    "locks": check_locks,
 }
 
 if __name__ == "__main__":

@@ -37,13 +37,13 @@ def wait_for_voters(pods):
         ask(pod, "health", "--wait-for-vote=5m")
 
 
-def kill_nodes(pods):
+def kill_nodes(pods, number=signal.SIGKILL):
     """Kubernetes itself would send SIGTERM first."""
     for path in Path("/proc").glob("[0-9]*/environ"):
         with contextlib.suppress(OSError):
             variables = set(path.read_text(errors="replace").split("\0"))
             if any({f"POD_NAMESPACE={NAMESPACE}", f"GOSSIP_NODE_ID={pod}"} <= variables for pod in pods):
-                os.kill(int(path.parent.name), signal.SIGKILL)
+                os.kill(int(path.parent.name), number)
 
 
 def crash(pods):
@@ -120,17 +120,27 @@ def wait_for_updates(bank, clients):
     assert not clients.done(), clients.result()
 
 
-def inject_faults(bank, clients, minutes):
+def inject_faults(bank, clients, minutes, faults):
     rng, end, count = random.Random(minutes), time.monotonic() + 60 * minutes, 0
-    while count < len(FAULTS) or time.monotonic() < end:
+    while count < len(faults) or time.monotonic() < end:
         wait_for_updates(bank, clients)
         deciding = read_status(FIRST_PODS[0])["deciding_member"]
         pods = sorted(rng.sample(FIRST_PODS, 3), key=lambda pod: pod != deciding)
-        fault, count = FAULTS[count % len(FAULTS)], count + 1
+        fault, count = faults[count % len(faults)], count + 1
         with step(f"{fault.__name__.replace('_', ' ')}; calls so far: {dict(bank.history.counts)}"):
             fault(pods)
             wait_for_voters(FIRST_PODS)
     wait_for_updates(bank, clients)
+
+
+def run_under_faults(bank, faults):
+    with ThreadPoolExecutor(1) as pool:
+        clients = pool.submit(asyncio.run, bank.run_clients())
+        try:
+            inject_faults(bank, clients, int(os.environ.get("BANK_MINUTES", "0")), faults)
+        finally:
+            bank.is_over = True
+    clients.result()
 
 
 def read_converged_values(client):
@@ -152,9 +162,18 @@ def lose_most_volumes():
     wait_for_voters(FIRST_PODS)
 
 
-def check_voters():
+@contextlib.contextmanager
+def own_namespace():
+    kubectl("delete", "namespace", NAMESPACE, "--ignore-not-found")  # an earlier part's may still be terminating
     kubectl("create", "namespace", NAMESPACE)
     kubectl("config", "set-context", "--current", f"--namespace={NAMESPACE}")
+    yield
+    kubectl("config", "set-context", "--current", "--namespace=default")
+    kubectl("delete", "namespace", NAMESPACE, "--wait=false")
+
+
+@own_namespace()
+def check_voters():
     with step("install with the production values"):
         helm("install", "gossip-grpc", "--values", str(CHART / "values-production.yaml"))
         wait_for_voters(FIRST_PODS)
@@ -162,13 +181,7 @@ def check_voters():
     with tempfile.NamedTemporaryFile() as key:
         Path(key.name).write_bytes(base64.b64decode(of("gossip-grpc-key", ".data.cluster\\.key", "secret")))
         bank = Bank(f"{of('gossip-grpc', '.spec.clusterIP', 'service')}:7947", ClusterKeyFile(key.name))
-        with ThreadPoolExecutor(1) as pool:
-            clients = pool.submit(asyncio.run, bank.run_clients())
-            try:
-                inject_faults(bank, clients, int(os.environ.get("BANK_MINUTES", "0")))
-            finally:
-                bank.is_over = True
-        clients.result()
+        run_under_faults(bank, FAULTS)
         with step(f"Porcupine checks the calls: {dict(bank.history.counts)}"):
             with Client(bank.address, security=bank.security) as client:
                 values = read_converged_values(client)
@@ -177,5 +190,3 @@ def check_voters():
             lose_most_volumes()
             with Client(bank.address, security=bank.security) as client:
                 assert read_converged_values(client) == values | {"after": "forgotten"}
-    kubectl("config", "set-context", "--current", "--namespace=default")
-    kubectl("delete", "namespace", NAMESPACE, "--wait=false")
