@@ -31,7 +31,6 @@ from gossip_grpc.cli.long_running import handle_signal, system_service
 from gossip_grpc.common.platforms.file_limit import inherited_file_limit
 from gossip_grpc.common.platforms.signals import TERMINATE_SIGNALS
 from gossip_grpc.errors import DeadlineError, GossipError, UnavailableError
-from gossip_grpc.process.config.rules import Tags
 from gossip_grpc.process.runtime.commands import CommandError, CommandRun, command_environment, stop_commands
 
 if TYPE_CHECKING:
@@ -45,6 +44,10 @@ T = TypeVar("T")
 
 def parse_tag_pairs(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:
     """Parse NAME=VALUE arguments."""
+    if not given:
+        return {}
+    from gossip_grpc.process.config.rules import Tags  # noqa: PLC0415 - imports the node's settings and the core
+
     if not all(map(str.strip, given)):
         raise click.BadParameter(EMPTY_ARGUMENT, ctx, parameter)
     try:

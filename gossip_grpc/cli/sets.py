@@ -7,14 +7,22 @@ from typing import TYPE_CHECKING
 import click
 
 from gossip_grpc.cli import several, show, watching
-from gossip_grpc.cli.base import DURATION, CommandGroup, SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.cli.base import (
+    DURATION,
+    EXIT_NOT_FOUND,
+    CommandGroup,
+    SharedOptions,
+    durability_option,
+    node_options,
+    session_option,
+)
 from gossip_grpc.cli.long_running import long_running
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, SetEvent
 
-_REMOVE_BATCH_SIZE = 100
-"""Elements removed per call. This many fit into one message even at their maximum size."""
+_MAX_BATCH_ELEMENTS, _MAX_BATCH_CHARACTERS = 1_000, 512 << 10
+"""Limits of one call that removes elements. That many characters fit into a message even at four bytes each."""
 
 
 @click.group("set", cls=CommandGroup)
@@ -96,8 +104,9 @@ def clear(
 
         def clear_set(key: str) -> bool:
             elements = list(client.set.get(key))
-            for start in range(0, len(elements), _REMOVE_BATCH_SIZE):
-                client.set.remove(key, *elements[start : start + _REMOVE_BATCH_SIZE], durability=durability)
+            size = min(_MAX_BATCH_ELEMENTS, max(_MAX_BATCH_CHARACTERS // max(map(len, elements), default=1), 1))
+            for start in range(0, len(elements), size):
+                client.set.remove(key, *elements[start : start + size], durability=durability)
             return bool(elements)
 
         found = several.apply_to_keys(
@@ -133,8 +142,29 @@ def get(settings: SharedOptions, key: str) -> None:
     if settings.json:
         show.as_json({"key": key, "elements": [show.value_as_json(element) for element in ordered]})
     else:
-        for element in ordered:
-            click.echo(show.format_cell(element))
+        show.print_lines(map(show.format_cell, ordered))
+
+
+@sets.command()
+@click.argument("key")
+@click.argument("elements", nargs=-1, required=True)
+@node_options()
+@session_option()
+@click.pass_obj
+def contains(settings: SharedOptions, key: str, elements: tuple[str, ...]) -> None:
+    """Print true or false for each element, and exit with 1 unless the set has all of them.
+
+    Examples:
+      gossip-grpc set contains colours green
+    """
+    with settings.client() as client:
+        found = client.set.contains_many(key, *elements)
+    if settings.json:
+        show.as_json({"key": key, "elements": list(elements), "found": found})
+    else:
+        show.print_lines(str(one).lower() for one in found)
+    if not all(found):
+        click.get_current_context().exit(EXIT_NOT_FOUND)
 
 
 @sets.command("list")

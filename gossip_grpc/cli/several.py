@@ -16,6 +16,9 @@ from gossip_grpc.errors import GossipError
 _MAX_EXAMPLE_KEYS = 3
 """Keys that the confirmation prompt lists."""
 
+_CONCURRENT_CALLS = 32
+"""Calls that a command keeps in flight, so that they share messages and disk writes."""
+
 T = TypeVar("T")
 
 keys_or_prefix = combine_options(
@@ -66,13 +69,22 @@ def select_keys(
 
 
 def apply_to_keys(keys: Sequence[str], work: Callable[[str], bool], *, done: str) -> list[str]:
-    """Apply a change to each key, and return the keys that it affected.
+    """Apply a change to each key, several at a time, and return the keys that it affected.
 
     Args:
         work: changes one key, and returns whether anything changed.
         done: the action in the past tense for error messages, such as "deleted".
     """
-    return apply_to_batches(keys, 1, lambda batch: batch if work(batch[0]) else (), done=done)
+    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - most commands do not need it
+
+    def work_on_batch(batch: Sequence[str]) -> Iterator[str]:
+        calls = [threads.submit(work, key) for key in batch]
+        yield from (key for key, call in zip(batch, calls, strict=True) if not call.exception() and call.result())
+        for call in calls:
+            call.result()
+
+    with ThreadPoolExecutor(_CONCURRENT_CALLS) as threads:
+        return apply_to_batches(keys, _CONCURRENT_CALLS, work_on_batch, done=done)
 
 
 def apply_to_batches(
@@ -85,7 +97,6 @@ def apply_to_batches(
             found += work(keys[start : start + size])
         except GossipError as error:
             if found:
-                place = show.format_cell(keys[start])
-                error.args = (f"{error} (at {place!r}; {show.format_count(len(found), 'key')} {done} before)",)
+                error.args = (f"{error} ({show.format_count(len(found), 'key')} {done} before)",)
             raise
     return found

@@ -14,7 +14,7 @@ import textwrap
 from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
-from itertools import chain, islice
+from itertools import chain, islice, repeat
 from typing import TYPE_CHECKING, Literal
 
 import click
@@ -26,6 +26,9 @@ if TYPE_CHECKING:
 
 _WIDTH_SAMPLE_ROWS = 1000
 """Column widths in a pipe are computed from this many rows. Later rows are streamed."""
+
+_BLOCK_ITEMS = 500
+"""Lines that are printed at once, because `click.echo` flushes each time."""
 
 _MAX_RESERVED_WIDTH = 30
 """Columns up to this width are never narrowed to make room for the last column."""
@@ -58,13 +61,31 @@ def as_json(document: object) -> None:
     click.echo(json.dumps(document, indent=2))
 
 
+def iter_blocks(texts: Iterable[str], end: str = "\n") -> Iterator[str]:
+    """Join texts into blocks, each text followed by `end`. The texts before an error are yielded too."""
+    remaining = iter(texts)
+    while True:
+        block: list[str] = []
+        try:
+            block.extend(islice(remaining, _BLOCK_ITEMS))
+        finally:
+            if block:
+                yield end.join(block) + end
+        if len(block) < _BLOCK_ITEMS:
+            return
+
+
+def print_lines(lines: Iterable[str], end: str = "\n") -> None:
+    """Print the lines of a listing. They appear in blocks, so this is not for streams."""
+    for block in iter_blocks(lines, end):
+        click.echo(block, nl=False)
+
+
 def as_json_array(items: Iterable[object]) -> None:
     """Stream a JSON array, one item per line."""
-    separator = "["
-    for item in items:
-        click.echo(f"{separator}\n  {json.dumps(item)}", nl=False)
-        separator = ","
-    click.echo("[]" if separator == "[" else "\n]")
+    separators = chain("[", repeat(","))
+    print_lines((f"{separator}\n  {json.dumps(item)}" for item, separator in zip(items, separators, strict=False)), "")
+    click.echo("[]" if next(separators) == "[" else "\n]")
 
 
 def print_raw(content: bytes) -> None:
@@ -173,21 +194,23 @@ def _print_plain_table(
     every: Iterator[Sequence[str]] = ([_delimit_cell(text) for text in row] for row in rows)
     measured = [[name.upper() for name in columns], *islice(every, _WIDTH_SAMPLE_ROWS)]
     widths = [max(map(len, column)) for column in zip(*measured, strict=True)]
-    for row in chain(measured, every):
-        padded = (
-            text.rjust(width) if name in right else text.ljust(width)
-            for name, text, width in zip(columns, row, widths, strict=True)
-        )
-        line = "  ".join(padded).rstrip(" ")
-        if max_width is not None:  # only the last column is cut
-            end = max(max_width, len(line) - len(row[-1]) + len(columns[-1]))
-            line = line if len(line) <= end else f"{line[: end - 1]}…"
-        click.echo(line)
+    layout = "  ".join(f"%{'' if name in right else '-'}{size}s" for name, size in zip(columns, widths, strict=True))
+
+    def format_row(row: Sequence[str]) -> str:
+        line = (layout % tuple(row)).rstrip(" ")
+        if max_width is None:
+            return line
+        end = max(max_width, len(line) - len(row[-1]) + len(columns[-1]))  # only the last column is cut
+        return line if len(line) <= end else f"{line[: end - 1]}…"
+
+    print_lines(map(format_row, chain(measured, every)))
 
 
 def _delimit_cell(text: str) -> str:
     """Escape what a reader would take for the padding between cells, or for an empty cell."""
-    return "\\x2d" if text == "-" else _AMBIGUOUS_SPACE.sub(r"\\x20", text) or "-"
+    if " " in text:
+        return _AMBIGUOUS_SPACE.sub(r"\\x20", text)
+    return "\\x2d" if text == "-" else text or "-"
 
 
 def _print_terminal_table(

@@ -246,6 +246,8 @@ def has_controls(text: str) -> bool:
 
 def escape_controls(text: str) -> str:
     """Escape control characters as `printf %b` reads them, so that a terminal does not interpret them."""
+    if text.isprintable():  # several times faster than the search
+        return text
 
     def escape(found: re.Match[str]) -> str:
         return found[0].encode("unicode_escape").decode() if found[0].isascii() else _escape_for_json(found)
@@ -255,7 +257,7 @@ def escape_controls(text: str) -> str:
 
 def escape_json_controls(document: str) -> str:
     """Escape the control characters that JSON of one line may have, which some readers take for the end of a line."""
-    return CONTROLS.sub(_escape_for_json, document)
+    return document if document.isprintable() else CONTROLS.sub(_escape_for_json, document)
 
 
 def _escape_for_json(found: re.Match[str]) -> str:

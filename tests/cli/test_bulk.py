@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import io
 import json
+import threading
 import time
 from collections.abc import Callable
 from contextlib import redirect_stderr
@@ -15,7 +16,7 @@ from typing import Any
 import pytest
 from click.testing import CliRunner, Result
 
-from gossip_grpc.cli import progress
+from gossip_grpc.cli import progress, several, show
 from gossip_grpc.cli.entry_files import JsonFile
 from gossip_grpc.cli.entry_reader import EntryReader
 from gossip_grpc.cli.root import root
@@ -332,5 +333,36 @@ async def test_counters_are_reset_and_sets_cleared_in_the_same_way(full: Node) -
 async def test_an_interrupted_deletion_of_several_keys_says_how_far_it_came(
     full: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
+    code, said = await run(full, "counter", "delete", "x/1", "x" * 5000, "x/2")
+    assert (code, "(2 keys deleted before)" in said) == (2, True), said
+
+
+async def test_named_keys_are_deleted_in_one_call_so_an_invalid_one_stops_all(full: Node) -> None:
     code, said = await run(full, "kv", "delete", "x/1", "x" * 5000, "x/2")
-    assert (code, "; 1 key deleted before)" in said) == (2, True), said
+    assert code == 2, said
+    assert await full.kv.get("x/1") is not None
+
+
+async def test_the_calls_for_several_keys_are_in_flight_together() -> None:
+    together = threading.Barrier(8, timeout=10)
+    assert several.apply_to_keys("abcdefgh", lambda _: together.wait() >= 0, done="met") == list("abcdefgh")
+
+
+def test_a_listing_is_printed_in_blocks_even_if_it_fails(monkeypatch: pytest.MonkeyPatch) -> None:
+    def list_lines():
+        yield from map(str, range(1_200))
+        raise OSError
+
+    blocks = []
+    monkeypatch.setattr("click.echo", lambda text, **_: blocks.append(text))
+    with pytest.raises(OSError):  # noqa: PT011  it has no message
+        show.print_lines(list_lines())
+    assert len(blocks) == 3
+    assert "".join(blocks).split("\n") == [*map(str, range(1_200)), ""]
+
+
+async def test_contains_reports_each_element_and_fails_if_one_is_missing(full: Node) -> None:
+    await full.set.add("s", "ann", b"raw")
+    assert await run(full, "set", "contains", "s", "ann") == (0, "true\n")
+    assert await run(full, "set", "contains", "s", "raw", "ann", "raw") == (1, "false\ntrue\nfalse\n")
+    assert [await full.set.contains(key, b"raw") for key in ("s", "absent")] == [True, False]

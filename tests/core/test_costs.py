@@ -21,6 +21,7 @@ def test_the_size_of_a_set_is_not_counted_while_other_keys_expire():
         with count_work() as work:
             assert engine.store.sets.size("s", 2.0) == elements
             assert len(list(islice(engine.store.sets.iter_elements("s", None, 2.0), 5))) == 5
+            assert len(engine.store.sets.list_additions("s", ["1", "gone"])) == 1
         assert not list(engine.store.sets.iter_elements("s", None, 61.0))
         assert engine.store.sets.size("s", 61.0) == 0
         return work.lines

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 from google.protobuf.message import Message
 
@@ -32,7 +33,9 @@ from gossip_grpc.client.results import (
     SetSummary,
     Value,
 )
-from gossip_grpc.gen.gossip.v1 import set_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2, set_pb2
+
+T = TypeVar("T")
 
 _read_set_kind = enum_reader(set_pb2.SetEventKind, SetEventKind)
 _read_set_change_reason = enum_reader(set_pb2.SetChangeReason, SetEventKind)
@@ -47,7 +50,29 @@ def list_elements(key: str, *, timeout: float | None = None) -> Listing[Value]:
     return paged_call(
         lambda stubs: stubs.set.Get,
         lambda token: set_pb2.SetServiceGetRequest(key=key, page_token=token),
-        lambda response: map(read_value, response.elements),
+        lambda response: [value.text or value.data for value in response.elements],
+        read_session,
+        timeout=timeout,
+    )
+
+
+def has_element(key: str, element: Value, *, timeout: float | None = None) -> ClientCall[bool]:
+    """Returns whether a set has an element, at a cost that does not depend on its size. Text never equals bytes."""
+    return _check_elements(key, [checked.encode_value("element", element)], lambda found: found[0], timeout)
+
+
+def has_elements(key: str, *elements: Value, timeout: float | None = None) -> ClientCall[list[bool]]:
+    """Returns whether a set has each of up to 1,000 elements, in their order."""
+    return _check_elements(key, checked.encode_elements(elements), list, timeout)
+
+
+def _check_elements(
+    key: str, elements: list[common_pb2.Value], read: Callable[[Sequence[bool]], T], timeout: float | None
+) -> ClientCall[T]:
+    return unary_call(
+        lambda stubs: stubs.set.Contains,
+        set_pb2.SetServiceContainsRequest(key=checked.check_text("key", key), elements=elements),
+        lambda response: read(response.found),
         read_session,
         timeout=timeout,
     )

@@ -11,13 +11,14 @@ from collections.abc import Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from heapq import nlargest
+from itertools import starmap
 from typing import Any
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from xxhash import xxh3_64_digest
 
-from gossip_grpc.common.session_tokens import MAX_ENTRIES
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.liveness.sync_state import SyncState
@@ -95,8 +96,13 @@ def encode_read_session(records: Sequence[Record]) -> common_pb2.Session | None:
     """Encode the session token for the records of a read; None if there are none."""
     if not records:
         return None
-    session = Session(max(record.clock for record in records)).merge(Session(dots=tuple(r.dot for r in records)))
-    return encode_whole_session(session)
+    ends: dict[Origin, int] = {}  # a token has room for few dots, so building one for each record would be wasted
+    for record in records[:-MAX_EXACT_DOTS]:
+        if record.sequence > ends.get(record.origin, 0):
+            ends[record.origin] = record.sequence
+    dots = tuple([record.dot for record in records[-MAX_EXACT_DOTS:]])
+    clock = max([record.clock for record in records])
+    return encode_whole_session(Session(clock).merge(Session(0, dots, tuple(starmap(Dot, ends.items())))))
 
 
 def encode_whole_session(session: Session) -> common_pb2.Session:

@@ -173,6 +173,8 @@ CALLS = {
     "set.add": lambda add, node: (add(KEY, "a", "b", "c"), add(KEY, "brief", ttl=HOUR), node.client.set.get(KEY)),
     "set.remove": lambda remove, node: (remove(KEY, "a", "b"), node.client.set.get(KEY)),
     "set.get": lambda get, _: (get(KEY), get("none")),
+    "set.contains": lambda contains, _: (contains(KEY, "c"), contains(KEY, "a")),
+    "set.contains_many": lambda contains_many, _: contains_many(KEY, "a", "c"),
     "set.list": lambda list_sets, _: list(list_sets(KEY)),
     "set.watch": lambda watch, _: read_snapshot(watch(KEY)),
     "event.publish": lambda publish, _: [

@@ -104,6 +104,11 @@ def change_set(trial, method, **fields):
     return sorted(trial.client.set.get(trial.name))
 
 
+def find_elements(trial):
+    trial.client.set.add(trial.name, "b")
+    return list(trial.call("SetService.Contains", key=trial.name, elements=trial.pick([text("a"), text("b")])).found)
+
+
 def count_hits(trial):
     return [trial.client.counter.get(key, window=WINDOW_SECONDS) for key in trial.keys]
 
@@ -214,6 +219,7 @@ SCENARIOS = {
     ),
     "SetServiceAddRequest.elements": lambda trial: change_set(trial, "Add"),
     "SetServiceAddEphemeralRequest.elements": lambda trial: change_set(trial, "AddEphemeral", ttl="3600s"),
+    "SetServiceContainsRequest.elements": find_elements,
     "SetServiceRemoveRequest.elements": lambda trial: change_set(trial, "Remove"),
     "CounterServiceLimitBatchRequest.entries": limit_in_a_batch,
     "CounterServiceReportHitsRequest.reports": lambda trial: report_hits(

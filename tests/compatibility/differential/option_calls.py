@@ -127,6 +127,7 @@ def list_pages(node, session):
     read_two_pages(node, "CounterService.ListWindow", window=WINDOW, **scope)
     read_two_pages(node, "SetService.List", **scope)
     read_two_pages(node, "SetService.Get", key="shelf/c")
+    node.call("SetService.Contains", key="shelf/b", elements=[text("x"), text("z")], session=session)
     node.call("CounterService.ListWindow", "earlier", window=WINDOW, ago=1, **scope)
     node.call("CounterService.GetWindow", "earlier", key="shelf/a", window=WINDOW, ago=1)
     node.call("KeyValueService.List", "hidden", prefix="fruit/", only_hidden=True, session=session)

@@ -64,6 +64,7 @@ counter limit: rate 5
 counter delete: hits
 set add: colours red
 set get: colours
+set contains: colours red
 set list:
 set watch: | added
 set remove: colours red

@@ -159,6 +159,7 @@ CASES = {
         set_pb2.SetServiceAddRequest(key="k", elements=[common_pb2.Value(data=b"x" * 65_537)]),
         "elements[0]",
     ),
+    "set contains: no elements": sets("Contains", set_pb2.SetServiceContainsRequest(key="k"), "elements"),
     "set remove: no elements": sets("Remove", set_pb2.SetServiceRemoveRequest(key="k"), "elements"),
     "set list: negative page size": sets("List", set_pb2.SetServiceListRequest(page_size=-5), "page_size"),
     "members: forged page token": Case(

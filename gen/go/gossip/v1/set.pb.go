@@ -355,6 +355,125 @@ func (x *SetServiceGetResponse) GetSession() *Session {
 	return nil
 }
 
+// Request of Contains.
+type SetServiceContainsRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The elements: 1 to 1,000, none of them empty. Text never equals bytes.
+	Elements []*Value `protobuf:"bytes,2,rep,name=elements,proto3" json:"elements,omitempty"`
+	// The response reflects at least the writes that this session has seen, as in Get. Absent: no wait.
+	Session       *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetServiceContainsRequest) Reset() {
+	*x = SetServiceContainsRequest{}
+	mi := &file_gossip_v1_set_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetServiceContainsRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetServiceContainsRequest) ProtoMessage() {}
+
+func (x *SetServiceContainsRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_set_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetServiceContainsRequest.ProtoReflect.Descriptor instead.
+func (*SetServiceContainsRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *SetServiceContainsRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *SetServiceContainsRequest) GetElements() []*Value {
+	if x != nil {
+		return x.Elements
+	}
+	return nil
+}
+
+func (x *SetServiceContainsRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// Response of Contains.
+type SetServiceContainsResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the set has each element, in the order of the request.
+	Found []bool `protobuf:"varint,1,rep,packed,name=found,proto3" json:"found,omitempty"`
+	// Session token of the writes that added the found elements. Absent if there are none.
+	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *SetServiceContainsResponse) Reset() {
+	*x = SetServiceContainsResponse{}
+	mi := &file_gossip_v1_set_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *SetServiceContainsResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*SetServiceContainsResponse) ProtoMessage() {}
+
+func (x *SetServiceContainsResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_set_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use SetServiceContainsResponse.ProtoReflect.Descriptor instead.
+func (*SetServiceContainsResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *SetServiceContainsResponse) GetFound() []bool {
+	if x != nil {
+		return x.Found
+	}
+	return nil
+}
+
+func (x *SetServiceContainsResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
 // Request of Add.
 type SetServiceAddRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -373,7 +492,7 @@ type SetServiceAddRequest struct {
 
 func (x *SetServiceAddRequest) Reset() {
 	*x = SetServiceAddRequest{}
-	mi := &file_gossip_v1_set_proto_msgTypes[3]
+	mi := &file_gossip_v1_set_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -385,7 +504,7 @@ func (x *SetServiceAddRequest) String() string {
 func (*SetServiceAddRequest) ProtoMessage() {}
 
 func (x *SetServiceAddRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[3]
+	mi := &file_gossip_v1_set_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -398,7 +517,7 @@ func (x *SetServiceAddRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceAddRequest.ProtoReflect.Descriptor instead.
 func (*SetServiceAddRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SetServiceAddRequest) GetKey() string {
@@ -444,7 +563,7 @@ type SetServiceAddResponse struct {
 
 func (x *SetServiceAddResponse) Reset() {
 	*x = SetServiceAddResponse{}
-	mi := &file_gossip_v1_set_proto_msgTypes[4]
+	mi := &file_gossip_v1_set_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -456,7 +575,7 @@ func (x *SetServiceAddResponse) String() string {
 func (*SetServiceAddResponse) ProtoMessage() {}
 
 func (x *SetServiceAddResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[4]
+	mi := &file_gossip_v1_set_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -469,7 +588,7 @@ func (x *SetServiceAddResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceAddResponse.ProtoReflect.Descriptor instead.
 func (*SetServiceAddResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SetServiceAddResponse) GetSession() *Session {
@@ -514,7 +633,7 @@ type SetServiceAddEphemeralRequest struct {
 
 func (x *SetServiceAddEphemeralRequest) Reset() {
 	*x = SetServiceAddEphemeralRequest{}
-	mi := &file_gossip_v1_set_proto_msgTypes[5]
+	mi := &file_gossip_v1_set_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -526,7 +645,7 @@ func (x *SetServiceAddEphemeralRequest) String() string {
 func (*SetServiceAddEphemeralRequest) ProtoMessage() {}
 
 func (x *SetServiceAddEphemeralRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[5]
+	mi := &file_gossip_v1_set_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -539,7 +658,7 @@ func (x *SetServiceAddEphemeralRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceAddEphemeralRequest.ProtoReflect.Descriptor instead.
 func (*SetServiceAddEphemeralRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *SetServiceAddEphemeralRequest) GetKey() string {
@@ -599,7 +718,7 @@ type SetServiceAddEphemeralResponse struct {
 
 func (x *SetServiceAddEphemeralResponse) Reset() {
 	*x = SetServiceAddEphemeralResponse{}
-	mi := &file_gossip_v1_set_proto_msgTypes[6]
+	mi := &file_gossip_v1_set_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -611,7 +730,7 @@ func (x *SetServiceAddEphemeralResponse) String() string {
 func (*SetServiceAddEphemeralResponse) ProtoMessage() {}
 
 func (x *SetServiceAddEphemeralResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[6]
+	mi := &file_gossip_v1_set_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -624,7 +743,7 @@ func (x *SetServiceAddEphemeralResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceAddEphemeralResponse.ProtoReflect.Descriptor instead.
 func (*SetServiceAddEphemeralResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *SetServiceAddEphemeralResponse) GetSession() *Session {
@@ -666,7 +785,7 @@ type SetServiceRemoveRequest struct {
 
 func (x *SetServiceRemoveRequest) Reset() {
 	*x = SetServiceRemoveRequest{}
-	mi := &file_gossip_v1_set_proto_msgTypes[7]
+	mi := &file_gossip_v1_set_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -678,7 +797,7 @@ func (x *SetServiceRemoveRequest) String() string {
 func (*SetServiceRemoveRequest) ProtoMessage() {}
 
 func (x *SetServiceRemoveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[7]
+	mi := &file_gossip_v1_set_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -691,7 +810,7 @@ func (x *SetServiceRemoveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceRemoveRequest.ProtoReflect.Descriptor instead.
 func (*SetServiceRemoveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *SetServiceRemoveRequest) GetKey() string {
@@ -738,7 +857,7 @@ type SetServiceRemoveResponse struct {
 
 func (x *SetServiceRemoveResponse) Reset() {
 	*x = SetServiceRemoveResponse{}
-	mi := &file_gossip_v1_set_proto_msgTypes[8]
+	mi := &file_gossip_v1_set_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -750,7 +869,7 @@ func (x *SetServiceRemoveResponse) String() string {
 func (*SetServiceRemoveResponse) ProtoMessage() {}
 
 func (x *SetServiceRemoveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[8]
+	mi := &file_gossip_v1_set_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -763,7 +882,7 @@ func (x *SetServiceRemoveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceRemoveResponse.ProtoReflect.Descriptor instead.
 func (*SetServiceRemoveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *SetServiceRemoveResponse) GetSession() *Session {
@@ -804,7 +923,7 @@ type SetServiceListRequest struct {
 
 func (x *SetServiceListRequest) Reset() {
 	*x = SetServiceListRequest{}
-	mi := &file_gossip_v1_set_proto_msgTypes[9]
+	mi := &file_gossip_v1_set_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -816,7 +935,7 @@ func (x *SetServiceListRequest) String() string {
 func (*SetServiceListRequest) ProtoMessage() {}
 
 func (x *SetServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[9]
+	mi := &file_gossip_v1_set_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -829,7 +948,7 @@ func (x *SetServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceListRequest.ProtoReflect.Descriptor instead.
 func (*SetServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *SetServiceListRequest) GetPrefix() string {
@@ -873,7 +992,7 @@ type SetServiceListResponse struct {
 
 func (x *SetServiceListResponse) Reset() {
 	*x = SetServiceListResponse{}
-	mi := &file_gossip_v1_set_proto_msgTypes[10]
+	mi := &file_gossip_v1_set_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -885,7 +1004,7 @@ func (x *SetServiceListResponse) String() string {
 func (*SetServiceListResponse) ProtoMessage() {}
 
 func (x *SetServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[10]
+	mi := &file_gossip_v1_set_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -898,7 +1017,7 @@ func (x *SetServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceListResponse.ProtoReflect.Descriptor instead.
 func (*SetServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *SetServiceListResponse) GetSets() []*SetSummary {
@@ -937,7 +1056,7 @@ type SetServiceWatchRequest struct {
 
 func (x *SetServiceWatchRequest) Reset() {
 	*x = SetServiceWatchRequest{}
-	mi := &file_gossip_v1_set_proto_msgTypes[11]
+	mi := &file_gossip_v1_set_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -949,7 +1068,7 @@ func (x *SetServiceWatchRequest) String() string {
 func (*SetServiceWatchRequest) ProtoMessage() {}
 
 func (x *SetServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[11]
+	mi := &file_gossip_v1_set_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -962,7 +1081,7 @@ func (x *SetServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*SetServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *SetServiceWatchRequest) GetPrefix() string {
@@ -1038,7 +1157,7 @@ type SetServiceWatchResponse struct {
 
 func (x *SetServiceWatchResponse) Reset() {
 	*x = SetServiceWatchResponse{}
-	mi := &file_gossip_v1_set_proto_msgTypes[12]
+	mi := &file_gossip_v1_set_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1050,7 +1169,7 @@ func (x *SetServiceWatchResponse) String() string {
 func (*SetServiceWatchResponse) ProtoMessage() {}
 
 func (x *SetServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_set_proto_msgTypes[12]
+	mi := &file_gossip_v1_set_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1063,7 +1182,7 @@ func (x *SetServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SetServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*SetServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_set_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_set_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *SetServiceWatchResponse) GetKind() SetEventKind {
@@ -1162,7 +1281,14 @@ const file_gossip_v1_set_proto_rawDesc = "" +
 	"\belements\x18\x01 \x03(\v2\x10.gossip.v1.ValueR\belements\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x12\n" +
 	"\x04size\x18\x03 \x01(\x04R\x04size\x12,\n" +
-	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xbb\x01\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x89\x01\n" +
+	"\x19SetServiceContainsRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
+	"\belements\x18\x02 \x03(\v2\x10.gossip.v1.ValueR\belements\x12,\n" +
+	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\"`\n" +
+	"\x1aSetServiceContainsResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x03(\bR\x05found\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xbb\x01\n" +
 	"\x14SetServiceAddRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
 	"\belements\x18\x02 \x03(\v2\x10.gossip.v1.ValueR\belements\x12,\n" +
@@ -1246,10 +1372,11 @@ const file_gossip_v1_set_proto_rawDesc = "" +
 	"\x1dSET_CHANGE_REASON_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19SET_CHANGE_REASON_EXPIRED\x10\x01\x12\x1c\n" +
 	"\x18SET_CHANGE_REASON_HIDDEN\x10\x02\x12\x1b\n" +
-	"\x17SET_CHANGE_REASON_SHOWN\x10\x032\xb9\x04\n" +
+	"\x17SET_CHANGE_REASON_SHOWN\x10\x032\x9c\x05\n" +
 	"\n" +
 	"SetService\x12R\n" +
-	"\x03Get\x12\x1f.gossip.v1.SetServiceGetRequest\x1a .gossip.v1.SetServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12T\n" +
+	"\x03Get\x12\x1f.gossip.v1.SetServiceGetRequest\x1a .gossip.v1.SetServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12a\n" +
+	"\bContains\x12$.gossip.v1.SetServiceContainsRequest\x1a%.gossip.v1.SetServiceContainsResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12T\n" +
 	"\x03Add\x12\x1f.gossip.v1.SetServiceAddRequest\x1a .gossip.v1.SetServiceAddResponse\"\n" +
 	"\xf2\xe6&\x06\b\x05\x10\x04\x18\x01\x12o\n" +
 	"\fAddEphemeral\x12(.gossip.v1.SetServiceAddEphemeralRequest\x1a).gossip.v1.SetServiceAddEphemeralResponse\"\n" +
@@ -1273,78 +1400,85 @@ func file_gossip_v1_set_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_set_proto_enumTypes = make([]protoimpl.EnumInfo, 2)
-var file_gossip_v1_set_proto_msgTypes = make([]protoimpl.MessageInfo, 13)
+var file_gossip_v1_set_proto_msgTypes = make([]protoimpl.MessageInfo, 15)
 var file_gossip_v1_set_proto_goTypes = []any{
 	(SetEventKind)(0),                      // 0: gossip.v1.SetEventKind
 	(SetChangeReason)(0),                   // 1: gossip.v1.SetChangeReason
 	(*SetSummary)(nil),                     // 2: gossip.v1.SetSummary
 	(*SetServiceGetRequest)(nil),           // 3: gossip.v1.SetServiceGetRequest
 	(*SetServiceGetResponse)(nil),          // 4: gossip.v1.SetServiceGetResponse
-	(*SetServiceAddRequest)(nil),           // 5: gossip.v1.SetServiceAddRequest
-	(*SetServiceAddResponse)(nil),          // 6: gossip.v1.SetServiceAddResponse
-	(*SetServiceAddEphemeralRequest)(nil),  // 7: gossip.v1.SetServiceAddEphemeralRequest
-	(*SetServiceAddEphemeralResponse)(nil), // 8: gossip.v1.SetServiceAddEphemeralResponse
-	(*SetServiceRemoveRequest)(nil),        // 9: gossip.v1.SetServiceRemoveRequest
-	(*SetServiceRemoveResponse)(nil),       // 10: gossip.v1.SetServiceRemoveResponse
-	(*SetServiceListRequest)(nil),          // 11: gossip.v1.SetServiceListRequest
-	(*SetServiceListResponse)(nil),         // 12: gossip.v1.SetServiceListResponse
-	(*SetServiceWatchRequest)(nil),         // 13: gossip.v1.SetServiceWatchRequest
-	(*SetServiceWatchResponse)(nil),        // 14: gossip.v1.SetServiceWatchResponse
-	(*Session)(nil),                        // 15: gossip.v1.Session
-	(*Value)(nil),                          // 16: gossip.v1.Value
-	(Durability)(0),                        // 17: gossip.v1.Durability
-	(*durationpb.Duration)(nil),            // 18: google.protobuf.Duration
-	(*Dot)(nil),                            // 19: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),          // 20: google.protobuf.Timestamp
-	(*SyncState)(nil),                      // 21: gossip.v1.SyncState
+	(*SetServiceContainsRequest)(nil),      // 5: gossip.v1.SetServiceContainsRequest
+	(*SetServiceContainsResponse)(nil),     // 6: gossip.v1.SetServiceContainsResponse
+	(*SetServiceAddRequest)(nil),           // 7: gossip.v1.SetServiceAddRequest
+	(*SetServiceAddResponse)(nil),          // 8: gossip.v1.SetServiceAddResponse
+	(*SetServiceAddEphemeralRequest)(nil),  // 9: gossip.v1.SetServiceAddEphemeralRequest
+	(*SetServiceAddEphemeralResponse)(nil), // 10: gossip.v1.SetServiceAddEphemeralResponse
+	(*SetServiceRemoveRequest)(nil),        // 11: gossip.v1.SetServiceRemoveRequest
+	(*SetServiceRemoveResponse)(nil),       // 12: gossip.v1.SetServiceRemoveResponse
+	(*SetServiceListRequest)(nil),          // 13: gossip.v1.SetServiceListRequest
+	(*SetServiceListResponse)(nil),         // 14: gossip.v1.SetServiceListResponse
+	(*SetServiceWatchRequest)(nil),         // 15: gossip.v1.SetServiceWatchRequest
+	(*SetServiceWatchResponse)(nil),        // 16: gossip.v1.SetServiceWatchResponse
+	(*Session)(nil),                        // 17: gossip.v1.Session
+	(*Value)(nil),                          // 18: gossip.v1.Value
+	(Durability)(0),                        // 19: gossip.v1.Durability
+	(*durationpb.Duration)(nil),            // 20: google.protobuf.Duration
+	(*Dot)(nil),                            // 21: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),          // 22: google.protobuf.Timestamp
+	(*SyncState)(nil),                      // 23: gossip.v1.SyncState
 }
 var file_gossip_v1_set_proto_depIdxs = []int32{
-	15, // 0: gossip.v1.SetServiceGetRequest.session:type_name -> gossip.v1.Session
-	16, // 1: gossip.v1.SetServiceGetResponse.elements:type_name -> gossip.v1.Value
-	15, // 2: gossip.v1.SetServiceGetResponse.session:type_name -> gossip.v1.Session
-	16, // 3: gossip.v1.SetServiceAddRequest.elements:type_name -> gossip.v1.Value
-	15, // 4: gossip.v1.SetServiceAddRequest.session:type_name -> gossip.v1.Session
-	17, // 5: gossip.v1.SetServiceAddRequest.durability:type_name -> gossip.v1.Durability
-	15, // 6: gossip.v1.SetServiceAddResponse.session:type_name -> gossip.v1.Session
-	17, // 7: gossip.v1.SetServiceAddResponse.durability:type_name -> gossip.v1.Durability
-	16, // 8: gossip.v1.SetServiceAddEphemeralRequest.elements:type_name -> gossip.v1.Value
-	18, // 9: gossip.v1.SetServiceAddEphemeralRequest.ttl:type_name -> google.protobuf.Duration
-	15, // 10: gossip.v1.SetServiceAddEphemeralRequest.session:type_name -> gossip.v1.Session
-	17, // 11: gossip.v1.SetServiceAddEphemeralRequest.durability:type_name -> gossip.v1.Durability
-	15, // 12: gossip.v1.SetServiceAddEphemeralResponse.session:type_name -> gossip.v1.Session
-	17, // 13: gossip.v1.SetServiceAddEphemeralResponse.durability:type_name -> gossip.v1.Durability
-	16, // 14: gossip.v1.SetServiceRemoveRequest.elements:type_name -> gossip.v1.Value
-	15, // 15: gossip.v1.SetServiceRemoveRequest.session:type_name -> gossip.v1.Session
-	17, // 16: gossip.v1.SetServiceRemoveRequest.durability:type_name -> gossip.v1.Durability
-	15, // 17: gossip.v1.SetServiceRemoveResponse.session:type_name -> gossip.v1.Session
-	17, // 18: gossip.v1.SetServiceRemoveResponse.durability:type_name -> gossip.v1.Durability
-	15, // 19: gossip.v1.SetServiceListRequest.session:type_name -> gossip.v1.Session
-	2,  // 20: gossip.v1.SetServiceListResponse.sets:type_name -> gossip.v1.SetSummary
-	15, // 21: gossip.v1.SetServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 22: gossip.v1.SetServiceWatchResponse.kind:type_name -> gossip.v1.SetEventKind
-	16, // 23: gossip.v1.SetServiceWatchResponse.element:type_name -> gossip.v1.Value
-	19, // 24: gossip.v1.SetServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	20, // 25: gossip.v1.SetServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	1,  // 26: gossip.v1.SetServiceWatchResponse.reason:type_name -> gossip.v1.SetChangeReason
-	21, // 27: gossip.v1.SetServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	14, // 28: gossip.v1.SetServiceWatchResponse.batch:type_name -> gossip.v1.SetServiceWatchResponse
-	3,  // 29: gossip.v1.SetService.Get:input_type -> gossip.v1.SetServiceGetRequest
-	5,  // 30: gossip.v1.SetService.Add:input_type -> gossip.v1.SetServiceAddRequest
-	7,  // 31: gossip.v1.SetService.AddEphemeral:input_type -> gossip.v1.SetServiceAddEphemeralRequest
-	9,  // 32: gossip.v1.SetService.Remove:input_type -> gossip.v1.SetServiceRemoveRequest
-	11, // 33: gossip.v1.SetService.List:input_type -> gossip.v1.SetServiceListRequest
-	13, // 34: gossip.v1.SetService.Watch:input_type -> gossip.v1.SetServiceWatchRequest
-	4,  // 35: gossip.v1.SetService.Get:output_type -> gossip.v1.SetServiceGetResponse
-	6,  // 36: gossip.v1.SetService.Add:output_type -> gossip.v1.SetServiceAddResponse
-	8,  // 37: gossip.v1.SetService.AddEphemeral:output_type -> gossip.v1.SetServiceAddEphemeralResponse
-	10, // 38: gossip.v1.SetService.Remove:output_type -> gossip.v1.SetServiceRemoveResponse
-	12, // 39: gossip.v1.SetService.List:output_type -> gossip.v1.SetServiceListResponse
-	14, // 40: gossip.v1.SetService.Watch:output_type -> gossip.v1.SetServiceWatchResponse
-	35, // [35:41] is the sub-list for method output_type
-	29, // [29:35] is the sub-list for method input_type
-	29, // [29:29] is the sub-list for extension type_name
-	29, // [29:29] is the sub-list for extension extendee
-	0,  // [0:29] is the sub-list for field type_name
+	17, // 0: gossip.v1.SetServiceGetRequest.session:type_name -> gossip.v1.Session
+	18, // 1: gossip.v1.SetServiceGetResponse.elements:type_name -> gossip.v1.Value
+	17, // 2: gossip.v1.SetServiceGetResponse.session:type_name -> gossip.v1.Session
+	18, // 3: gossip.v1.SetServiceContainsRequest.elements:type_name -> gossip.v1.Value
+	17, // 4: gossip.v1.SetServiceContainsRequest.session:type_name -> gossip.v1.Session
+	17, // 5: gossip.v1.SetServiceContainsResponse.session:type_name -> gossip.v1.Session
+	18, // 6: gossip.v1.SetServiceAddRequest.elements:type_name -> gossip.v1.Value
+	17, // 7: gossip.v1.SetServiceAddRequest.session:type_name -> gossip.v1.Session
+	19, // 8: gossip.v1.SetServiceAddRequest.durability:type_name -> gossip.v1.Durability
+	17, // 9: gossip.v1.SetServiceAddResponse.session:type_name -> gossip.v1.Session
+	19, // 10: gossip.v1.SetServiceAddResponse.durability:type_name -> gossip.v1.Durability
+	18, // 11: gossip.v1.SetServiceAddEphemeralRequest.elements:type_name -> gossip.v1.Value
+	20, // 12: gossip.v1.SetServiceAddEphemeralRequest.ttl:type_name -> google.protobuf.Duration
+	17, // 13: gossip.v1.SetServiceAddEphemeralRequest.session:type_name -> gossip.v1.Session
+	19, // 14: gossip.v1.SetServiceAddEphemeralRequest.durability:type_name -> gossip.v1.Durability
+	17, // 15: gossip.v1.SetServiceAddEphemeralResponse.session:type_name -> gossip.v1.Session
+	19, // 16: gossip.v1.SetServiceAddEphemeralResponse.durability:type_name -> gossip.v1.Durability
+	18, // 17: gossip.v1.SetServiceRemoveRequest.elements:type_name -> gossip.v1.Value
+	17, // 18: gossip.v1.SetServiceRemoveRequest.session:type_name -> gossip.v1.Session
+	19, // 19: gossip.v1.SetServiceRemoveRequest.durability:type_name -> gossip.v1.Durability
+	17, // 20: gossip.v1.SetServiceRemoveResponse.session:type_name -> gossip.v1.Session
+	19, // 21: gossip.v1.SetServiceRemoveResponse.durability:type_name -> gossip.v1.Durability
+	17, // 22: gossip.v1.SetServiceListRequest.session:type_name -> gossip.v1.Session
+	2,  // 23: gossip.v1.SetServiceListResponse.sets:type_name -> gossip.v1.SetSummary
+	17, // 24: gossip.v1.SetServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 25: gossip.v1.SetServiceWatchResponse.kind:type_name -> gossip.v1.SetEventKind
+	18, // 26: gossip.v1.SetServiceWatchResponse.element:type_name -> gossip.v1.Value
+	21, // 27: gossip.v1.SetServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	22, // 28: gossip.v1.SetServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	1,  // 29: gossip.v1.SetServiceWatchResponse.reason:type_name -> gossip.v1.SetChangeReason
+	23, // 30: gossip.v1.SetServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	16, // 31: gossip.v1.SetServiceWatchResponse.batch:type_name -> gossip.v1.SetServiceWatchResponse
+	3,  // 32: gossip.v1.SetService.Get:input_type -> gossip.v1.SetServiceGetRequest
+	5,  // 33: gossip.v1.SetService.Contains:input_type -> gossip.v1.SetServiceContainsRequest
+	7,  // 34: gossip.v1.SetService.Add:input_type -> gossip.v1.SetServiceAddRequest
+	9,  // 35: gossip.v1.SetService.AddEphemeral:input_type -> gossip.v1.SetServiceAddEphemeralRequest
+	11, // 36: gossip.v1.SetService.Remove:input_type -> gossip.v1.SetServiceRemoveRequest
+	13, // 37: gossip.v1.SetService.List:input_type -> gossip.v1.SetServiceListRequest
+	15, // 38: gossip.v1.SetService.Watch:input_type -> gossip.v1.SetServiceWatchRequest
+	4,  // 39: gossip.v1.SetService.Get:output_type -> gossip.v1.SetServiceGetResponse
+	6,  // 40: gossip.v1.SetService.Contains:output_type -> gossip.v1.SetServiceContainsResponse
+	8,  // 41: gossip.v1.SetService.Add:output_type -> gossip.v1.SetServiceAddResponse
+	10, // 42: gossip.v1.SetService.AddEphemeral:output_type -> gossip.v1.SetServiceAddEphemeralResponse
+	12, // 43: gossip.v1.SetService.Remove:output_type -> gossip.v1.SetServiceRemoveResponse
+	14, // 44: gossip.v1.SetService.List:output_type -> gossip.v1.SetServiceListResponse
+	16, // 45: gossip.v1.SetService.Watch:output_type -> gossip.v1.SetServiceWatchResponse
+	39, // [39:46] is the sub-list for method output_type
+	32, // [32:39] is the sub-list for method input_type
+	32, // [32:32] is the sub-list for extension type_name
+	32, // [32:32] is the sub-list for extension extendee
+	0,  // [0:32] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_set_proto_init() }
@@ -1359,7 +1493,7 @@ func file_gossip_v1_set_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_set_proto_rawDesc), len(file_gossip_v1_set_proto_rawDesc)),
 			NumEnums:      2,
-			NumMessages:   13,
+			NumMessages:   15,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -20,6 +20,7 @@ const _ = grpc.SupportPackageIsVersion9
 
 const (
 	SetService_Get_FullMethodName          = "/gossip.v1.SetService/Get"
+	SetService_Contains_FullMethodName     = "/gossip.v1.SetService/Contains"
 	SetService_Add_FullMethodName          = "/gossip.v1.SetService/Add"
 	SetService_AddEphemeral_FullMethodName = "/gossip.v1.SetService/AddEphemeral"
 	SetService_Remove_FullMethodName       = "/gossip.v1.SetService/Remove"
@@ -36,6 +37,8 @@ const (
 type SetServiceClient interface {
 	// Lists the elements of one set, a page at a time: text before bytes, each in order.
 	Get(ctx context.Context, in *SetServiceGetRequest, opts ...grpc.CallOption) (*SetServiceGetResponse, error)
+	// Tells whether a set has each of some elements. The cost does not depend on the size of the set.
+	Contains(ctx context.Context, in *SetServiceContainsRequest, opts ...grpc.CallOption) (*SetServiceContainsResponse, error)
 	// Adds elements to a set. If the call is rejected, none is added.
 	Add(ctx context.Context, in *SetServiceAddRequest, opts ...grpc.CallOption) (*SetServiceAddResponse, error)
 	// Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
@@ -64,6 +67,16 @@ func (c *setServiceClient) Get(ctx context.Context, in *SetServiceGetRequest, op
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(SetServiceGetResponse)
 	err := c.cc.Invoke(ctx, SetService_Get_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *setServiceClient) Contains(ctx context.Context, in *SetServiceContainsRequest, opts ...grpc.CallOption) (*SetServiceContainsResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(SetServiceContainsResponse)
+	err := c.cc.Invoke(ctx, SetService_Contains_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -138,6 +151,8 @@ type SetService_WatchClient = grpc.ServerStreamingClient[SetServiceWatchResponse
 type SetServiceServer interface {
 	// Lists the elements of one set, a page at a time: text before bytes, each in order.
 	Get(context.Context, *SetServiceGetRequest) (*SetServiceGetResponse, error)
+	// Tells whether a set has each of some elements. The cost does not depend on the size of the set.
+	Contains(context.Context, *SetServiceContainsRequest) (*SetServiceContainsResponse, error)
 	// Adds elements to a set. If the call is rejected, none is added.
 	Add(context.Context, *SetServiceAddRequest) (*SetServiceAddResponse, error)
 	// Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
@@ -164,6 +179,9 @@ type UnimplementedSetServiceServer struct{}
 
 func (UnimplementedSetServiceServer) Get(context.Context, *SetServiceGetRequest) (*SetServiceGetResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Get not implemented")
+}
+func (UnimplementedSetServiceServer) Contains(context.Context, *SetServiceContainsRequest) (*SetServiceContainsResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Contains not implemented")
 }
 func (UnimplementedSetServiceServer) Add(context.Context, *SetServiceAddRequest) (*SetServiceAddResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Add not implemented")
@@ -215,6 +233,24 @@ func _SetService_Get_Handler(srv interface{}, ctx context.Context, dec func(inte
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(SetServiceServer).Get(ctx, req.(*SetServiceGetRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _SetService_Contains_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(SetServiceContainsRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(SetServiceServer).Contains(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: SetService_Contains_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(SetServiceServer).Contains(ctx, req.(*SetServiceContainsRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -312,6 +348,10 @@ var SetService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Get",
 			Handler:    _SetService_Get_Handler,
+		},
+		{
+			MethodName: "Contains",
+			Handler:    _SetService_Contains_Handler,
 		},
 		{
 			MethodName: "Add",

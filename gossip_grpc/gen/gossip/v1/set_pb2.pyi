@@ -194,6 +194,64 @@ class SetServiceGetResponse(google.protobuf.message.Message):
 global___SetServiceGetResponse = SetServiceGetResponse
 
 @typing.final
+class SetServiceContainsRequest(google.protobuf.message.Message):
+    """Request of Contains."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: builtins.int
+    ELEMENTS_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    key: builtins.str
+    """The key: UTF-8, 1 to 512 bytes."""
+    @property
+    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
+        """The elements: 1 to 1,000, none of them empty. Text never equals bytes."""
+
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """The response reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
+
+    def __init__(
+        self,
+        *,
+        key: builtins.str = ...,
+        elements: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Value] | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["elements", b"elements", "key", b"key", "session", b"session"]) -> None: ...
+
+global___SetServiceContainsRequest = SetServiceContainsRequest
+
+@typing.final
+class SetServiceContainsResponse(google.protobuf.message.Message):
+    """Response of Contains."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    @property
+    def found(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
+        """Whether the set has each element, in the order of the request."""
+
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of the writes that added the found elements. Absent if there are none."""
+
+    def __init__(
+        self,
+        *,
+        found: collections.abc.Iterable[builtins.bool] | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["found", b"found", "session", b"session"]) -> None: ...
+
+global___SetServiceContainsResponse = SetServiceContainsResponse
+
+@typing.final
 class SetServiceAddRequest(google.protobuf.message.Message):
     """Request of Add."""
 

@@ -41,6 +41,11 @@ class SetServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_set__pb2.SetServiceGetRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_set__pb2.SetServiceGetResponse.FromString,
                 _registered_method=True)
+        self.Contains = channel.unary_unary(
+                '/gossip.v1.SetService/Contains',
+                request_serializer=gossip_dot_v1_dot_set__pb2.SetServiceContainsRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_set__pb2.SetServiceContainsResponse.FromString,
+                _registered_method=True)
         self.Add = channel.unary_unary(
                 '/gossip.v1.SetService/Add',
                 request_serializer=gossip_dot_v1_dot_set__pb2.SetServiceAddRequest.SerializeToString,
@@ -75,6 +80,13 @@ class SetServiceServicer(object):
 
     def Get(self, request, context):
         """Lists the elements of one set, a page at a time: text before bytes, each in order.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Contains(self, request, context):
+        """Tells whether a set has each of some elements. The cost does not depend on the size of the set.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -126,6 +138,11 @@ def add_SetServiceServicer_to_server(servicer, server):
                     servicer.Get,
                     request_deserializer=gossip_dot_v1_dot_set__pb2.SetServiceGetRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_set__pb2.SetServiceGetResponse.SerializeToString,
+            ),
+            'Contains': grpc.unary_unary_rpc_method_handler(
+                    servicer.Contains,
+                    request_deserializer=gossip_dot_v1_dot_set__pb2.SetServiceContainsRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_set__pb2.SetServiceContainsResponse.SerializeToString,
             ),
             'Add': grpc.unary_unary_rpc_method_handler(
                     servicer.Add,
@@ -182,6 +199,33 @@ class SetService(object):
             '/gossip.v1.SetService/Get',
             gossip_dot_v1_dot_set__pb2.SetServiceGetRequest.SerializeToString,
             gossip_dot_v1_dot_set__pb2.SetServiceGetResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Contains(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.SetService/Contains',
+            gossip_dot_v1_dot_set__pb2.SetServiceContainsRequest.SerializeToString,
+            gossip_dot_v1_dot_set__pb2.SetServiceContainsResponse.FromString,
             options,
             channel_credentials,
             insecure,

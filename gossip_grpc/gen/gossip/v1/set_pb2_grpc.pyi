@@ -29,6 +29,12 @@ class SetServiceStub:
     ]
     """Lists the elements of one set, a page at a time: text before bytes, each in order."""
 
+    Contains: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsRequest,
+        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse,
+    ]
+    """Tells whether a set has each of some elements. The cost does not depend on the size of the set."""
+
     Add: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddRequest,
         gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddResponse,
@@ -76,6 +82,12 @@ class SetServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetResponse,
     ]
     """Lists the elements of one set, a page at a time: text before bytes, each in order."""
+
+    Contains: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsRequest,
+        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse,
+    ]
+    """Tells whether a set has each of some elements. The cost does not depend on the size of the set."""
 
     Add: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddRequest,
@@ -126,6 +138,14 @@ class SetServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetResponse]]:
         """Lists the elements of one set, a page at a time: text before bytes, each in order."""
+
+    @abc.abstractmethod
+    def Contains(
+        self,
+        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse]]:
+        """Tells whether a set has each of some elements. The cost does not depend on the size of the set."""
 
     @abc.abstractmethod
     def Add(

@@ -10,15 +10,14 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
-from itertools import islice
+from itertools import compress, islice
 from typing import Any
 
 from gossip_grpc.common.session_tokens import MAX_ENTRIES
 from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.crdt.events import event_of
-from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS, RESERVED_PREFIX, is_internal_key
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, Value
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, Value, value_sort_key
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError, NotFoundError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import (
@@ -38,7 +37,7 @@ from gossip_grpc.node.server.entry_pages import read_entry_page
 from gossip_grpc.node.server.history.recorder import HistoryRecorder
 from gossip_grpc.node.server.methods import client_of
 from gossip_grpc.node.server.page_tokens import ListedData
-from gossip_grpc.node.server.running_node import RunningNode, fill_page
+from gossip_grpc.node.server.running_node import LIST_BATCH_SIZE, RunningNode, fill_page
 from gossip_grpc.node.server.servicers.removals import write_removal
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.views import EventView, KeyValueView, SetView, iter_keys
@@ -308,31 +307,37 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
         node.limits.check_key(request.key, held=True)
         limit = node.limits.page_size(request.page_size)
         start = await node.page_tokens.admit_token(f"set {request.key}", request.page_token)
-        store = node.engine.store
-
+        sets, key, response = node.engine.store.sets, request.key, set_pb2.SetServiceGetResponse()
+        first = (start.last[0], start.last[1:]) if start.last else None
         read: list[Record] = []
 
-        def places(last: SortKey | None) -> Iterator[tuple[SortKey, common_pb2.Value]]:
-            now = node.driver.now()
-            for place in store.sets.sort_keys(request.key, last):
-                element = element_from_sort_key(place)
-                if store.sets.contains(request.key, element, now):
-                    read.extend(store.sets.additions(request.key, element))
-                    yield place, common.encode_value(element)
+        def add_elements(last: Value | None) -> Iterator[tuple[Value, common_pb2.Value]]:
+            ordered = sets.iter_elements(key, first if last is None else value_sort_key(last), node.driver.now())
+            elements = list(islice(ordered, min(limit + 1 - len(response.elements), LIST_BATCH_SIZE)))
+            read.extend(sets.list_additions(key, elements))
+            add = response.elements.add
+            return ((element, add(text=element) if type(element) is str else add(data=element)) for element in elements)
 
-        last = (start.last[0], start.last[1:]) if start.last else None
-        page, following = await fill_page(places, last, limit)
-        token = ""
+        page, following = await fill_page(add_elements, None, limit)
+        del response.elements[len(page) :]
         if following is not None:
-            kind, data = page[-1][0]
-            this = bytes([kind]) + data
-            token = node.page_tokens.issue_token(start, this, ListedData((Kind.SET_ELEMENT,), request.key))
-        return set_pb2.SetServiceGetResponse(
-            elements=[value for _, value in page],
-            next_page_token=token,
-            size=store.sets.size(request.key, node.driver.now()),
-            session=common.encode_read_session(read),
-        )
+            kind, data = value_sort_key(page[-1][0])
+            listed = ListedData((Kind.SET_ELEMENT,), key)
+            response.next_page_token = node.page_tokens.issue_token(start, bytes([kind]) + data, listed)
+        response.size = sets.size(key, node.driver.now())
+        if session := common.encode_read_session(read):
+            response.session.CopyFrom(session)
+        return response
+
+    async def Contains(
+        self, request: set_pb2.SetServiceContainsRequest, context: Any
+    ) -> set_pb2.SetServiceContainsResponse:
+        await self._node.sessions.wait_for_session(request, context)
+        sets, now = self._node.engine.store.sets, self._node.driver.now()
+        elements = self._decode_all_elements(request, held=True)
+        found = [sets.contains(request.key, element, now) for element in elements]
+        session = common.encode_read_session(sets.list_additions(request.key, compress(elements, found)))
+        return set_pb2.SetServiceContainsResponse(found=found, session=session)
 
     async def Add(self, request: set_pb2.SetServiceAddRequest, context: Any) -> set_pb2.SetServiceAddResponse:
         def add(now: float) -> tuple[set_pb2.SetServiceAddResponse, list[Dot]]:
@@ -410,17 +415,20 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
         return self._node.watch(partial(SetView, parts=parts), request, context)
 
     def _decode_elements(self, request: Any, *, held: bool = False) -> list[Value]:
+        return list(dict.fromkeys(self._decode_all_elements(request, held=held)))
+
+    def _decode_all_elements(self, request: Any, *, held: bool) -> list[Value]:
         limits = self._node.limits
         limits.check_key(request.key, held=held)
         if not 1 <= len(request.elements) <= MAX_ELEMENTS:
             raise LocalError(f"elements has {len(request.elements)} items; give 1 to {MAX_ELEMENTS}", field="elements")
-        elements: dict[Value, None] = {}
-        for index, message in enumerate(request.elements):
-            path = f"elements[{index}]"
-            element = common.decode_value(message, path)
-            limits.check_element(element, path, held=held)
-            elements[element] = None
-        return list(elements)
+        elements = [message.text or message.data for message in request.elements]
+        surely_valid = limits.max_element_bytes // 4  # a character has up to four bytes
+        for index, element in enumerate(elements):
+            if not 0 < len(element) <= surely_valid:
+                path = f"elements[{index}]"
+                limits.check_element(common.decode_value(request.elements[index], path), path, held=held)
+        return elements
 
 
 class EventServicer(event_pb2_grpc.EventServiceServicer):
