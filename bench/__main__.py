@@ -26,6 +26,7 @@ from bench import (
     locks,
     machine,
     memory,
+    method_growth,
     peers,
     report,
     ring,
@@ -74,7 +75,8 @@ BENCHMARKS: dict[str, Benchmark] = {
         *branches.BENCHMARKS,
         # Rate limits
         *sites.BENCHMARKS,
-        # Sharding, which has no table
+        # Without a table
+        method_growth.BENCHMARK,
         ring.BENCHMARK,
     )
 }
