@@ -40,15 +40,12 @@ _MAGIC = b"SQLite format 3\x00"
 _HEADER_BYTES = 100
 
 PAGE_BYTES = 1024
-"""SQLite's page size. A commit writes at least one page of each table, so the default of 4096 wears the disk more.
+"""SQLite's page size. A commit writes at least one page of each table, so the default of 4096 wears the disk more."""
 
-Pages of 2 KiB would store a value of 200 bytes in 300 bytes, but a single put of a small value would write about 40 %
-more. A table with row IDs and pages of 512 bytes would store it in 540 bytes, but imports and batches of values up to
-100 bytes would write 8 to 32 % more.
-"""
+_WITHOUT_ROWID = " WITHOUT ROWID"
 
 _MAX_REWRITTEN_BYTES = 256 << 20
-"""The largest database whose page size is changed at startup. A larger one would delay the start too long."""
+"""The largest database that is rewritten at startup. A larger one would delay the start too long."""
 
 
 _locked: WeakSet[Directory] = WeakSet()
@@ -166,7 +163,7 @@ class Directory:
             verify_log(self.log)
             # The node verifies the records while it loads them, which saves reading them twice.
             head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id, records=False)
-            _shrink_pages(self.database)
+            _update_layout(self.database)
             connection = connect(self.database)
             with _closed_on_failure(connection):
                 former = schema.migrate(connection)
@@ -238,18 +235,26 @@ def new_database(path: Path) -> Iterator[sqlite3.Connection]:
         yield connection
 
 
-def _shrink_pages(path: Path) -> None:
-    """Atomically replace a database that has larger pages with a copy. If that fails, the database remains in use."""
+def _update_layout(path: Path) -> None:
+    """Atomically replace a database with larger pages or without row IDs by a copy. On failure it stays in use."""
     if path.is_symlink() or path.stat().st_size > _MAX_REWRITTEN_BYTES:
         return
     with contextlib.closing(connect_to_read(path)) as source:
-        if _page_size(source) <= PAGE_BYTES:
+        is_current = schema.version_of(source) == schema.DISK_FORMAT  # a failed migration must leave the tables alone
+        table = source.execute("SELECT sql FROM sqlite_master WHERE name = 'records'").fetchone()[0]
+        needs_row_ids = is_current and table.endswith(_WITHOUT_ROWID)
+        if _page_size(source) <= PAGE_BYTES and not needs_row_ids:
             return
     with contextlib.suppress(OSError, sqlite3.Error), new_database(path) as copy:
         shutil.copymode(path, copy.execute("PRAGMA database_list").fetchone()[2])
         with contextlib.closing(connect(path)) as source:
             source.backup(copy)
         set_journal_mode(copy, "delete")
+        if needs_row_ids:
+            copy.executescript(
+                f"ALTER TABLE records RENAME TO former; {table.removesuffix(_WITHOUT_ROWID)}; "  # noqa: S608  its own schema
+                "INSERT INTO records SELECT * FROM former; DROP TABLE former"
+            )
         copy.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         copy.execute("VACUUM")
         if wal_path(path).exists():  # SQLite would apply it to the copy
@@ -388,7 +393,7 @@ def check_database(
                 )
             if found < 1:
                 raise unreadable_error(name, path, f"its format is {found}")
-            (verdict,) = connection.execute("PRAGMA quick_check(1)").fetchone()
+            (verdict,) = connection.execute("PRAGMA integrity_check(1)").fetchone()  # indexes have no checksums
             if verdict != "ok":
                 raise unreadable_error(name, path, verdict)
             head = schema.read_head(connection)

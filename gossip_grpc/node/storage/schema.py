@@ -91,8 +91,9 @@ CREATE TABLE records (
     window_number INTEGER,
     checksum INTEGER,                    -- see checksums.py and integrity.py
     PRIMARY KEY (origin, sequence)
-) WITHOUT ROWID;
+);
 """
+"""`records` has row IDs, because without them SQLite reads the whole of each large value that a search passes."""
 
 IN_SLOT, SUPERSEDED_WRITE, SUPERSEDED_DELETION = 1, 2, 3
 """The values of the column `area`."""

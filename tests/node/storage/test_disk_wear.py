@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import sqlite3
+import sys
 from collections.abc import AsyncIterator
 from pathlib import Path
 
@@ -12,7 +13,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.core.model.records import Kind
-from gossip_grpc.node.storage import files, writer
+from gossip_grpc.node.storage import files, schema, writer
 from tests.node.storage.test_storage import followed
 from tests.support.nodes import agree, config, settle, silence, until
 from tests.support.processes import DEADLINE
@@ -123,3 +124,25 @@ async def test_a_database_with_large_pages_is_rewritten_unless_it_is_open(tmp_pa
         assert reader.execute("PRAGMA page_size").fetchone() == (4096 if has_reader else files.PAGE_BYTES,)
     assert path.stat().st_mode & 0o777 == 0o640
     assert not list(path.parent.glob(".gossip-grpc-*"))
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+@pytest.mark.parametrize("has_row_ids", [True, False], ids=["new", "converted"])
+async def test_small_writes_do_not_read_large_values(tmp_path, has_row_ids):
+    def count_read_bytes():
+        return int(Path("/proc/self/io").read_text(encoding="utf-8").split()[1])
+
+    settings = config(data_dir=str(tmp_path))
+    with pytest.MonkeyPatch.context() as earlier_release:
+        if not has_row_ids:
+            tables = schema._TABLES.removesuffix(";\n")  # noqa: SLF001  the layout of earlier releases
+            earlier_release.setattr(schema, "_TABLES", f"{tables} WITHOUT ROWID")
+            earlier_release.setattr(files, "_MAX_REWRITTEN_BYTES", 0)
+        async with Node(settings) as node:
+            for number in range(12):
+                await node.kv.put(f"large/{number}", bytes(1 << 20))
+    async with Node(settings) as node:
+        before = count_read_bytes()
+        await node.kv.put_many({f"small/{number}": "v" for number in range(200)})
+        assert count_read_bytes() - before < 1 << 20
+        assert (await node.kv.get("large/7")).value == bytes(1 << 20)
