@@ -42,7 +42,7 @@ from gossip_grpc.errors import (
 if TYPE_CHECKING:
     from gossip_grpc.cli.command_runner import CommandRunner
     from gossip_grpc.client import AsyncClient, Client, Session
-    from gossip_grpc.client.calls import ClientCall
+    from gossip_grpc.client.calls import ClientCall, Listing
     from gossip_grpc.process.security import Source
 
 PROGRAM = "gossip-grpc"
@@ -224,6 +224,14 @@ class SharedOptions:
 
         with self._create_runner(CommandRunner) as runner:
             return runner.run(call)
+
+    def collect_listing(self, listing: Listing[T]) -> list[T]:
+        """Fetch all pages of a listing. Like `run_call`, this imports less than `client`."""
+        from gossip_grpc.cli.command_runner import CommandRunner  # noqa: PLC0415 - see the module docstring
+        from gossip_grpc.client.methods import iter_pages  # noqa: PLC0415 - see the module docstring
+
+        with self._create_runner(CommandRunner) as runner:
+            return [item for page in iter_pages(runner, listing) for item in page]
 
     def _create_runner(self, kind: type[R]) -> R:
         import logging  # noqa: PLC0415 - see the module docstring

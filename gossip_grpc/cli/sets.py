@@ -133,12 +133,9 @@ def get(settings: SharedOptions, key: str) -> None:
       gossip-grpc set get colours
       gossip-grpc set get colours --output json
     """
-    with settings.client() as client:
-        found = client.set.get(key)
-    ordered: list[str | bytes] = [
-        *sorted(element for element in found if isinstance(element, str)),
-        *sorted(element for element in found if isinstance(element, bytes)),
-    ]
+    from gossip_grpc.client.operations.sets import list_elements  # noqa: PLC0415 - imports gRPC
+
+    ordered = settings.collect_listing(list_elements(key))
     if settings.json:
         show.as_json({"key": key, "elements": [show.value_as_json(element) for element in ordered]})
     else:
