@@ -41,6 +41,7 @@ from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.peers.member_calls import OutcomeUnknownError
 from gossip_grpc.node.queries.asking import MAX_ASKED_QUERIES
 from gossip_grpc.node.server import session_waits
+from gossip_grpc.node.server.conditions import admission
 from gossip_grpc.node.server.fairness.clients import MAX_QUEUED_BYTES, MAX_WAITING_CALLS
 from gossip_grpc.node.server.transport.statuses import MESSAGE_BYTES, RETRY_SECONDS, STATUS
 from gossip_grpc.node.storage import writer
@@ -334,6 +335,13 @@ async def _(bench: Bench) -> Told:
 async def _(bench: Bench) -> Told:
     conditions = bench.node.engine.conditions
     bench.monkeypatch.setattr(conditions.rules, "list_unreached", lambda: ["b", "c"])
+    return await bench.fail(APPLY, CREATE)
+
+
+@provokes(Reason.DECISION_LIMIT)
+async def _(bench: Bench) -> Told:
+    bench.monkeypatch.setattr(admission, "MAX_CALLS", 0)
+    bench.monkeypatch.setattr(admission, "WAIT_SHARE", 0)
     return await bench.fail(APPLY, CREATE)
 
 

@@ -194,12 +194,13 @@ async def test_the_result_of_get_many_is_the_condition_of_a_transfer(nodes):
 
 async def test_an_overloaded_node_rejects_writes_early_but_renews_its_locks(nodes, monkeypatch):
     monkeypatch.setattr(admission, "MAX_CALLS", 3)
+    monkeypatch.setattr(admission, "WAIT_SHARE", 0)
     async with nodes[1].lock("job"):
         calls = [asyncio.ensure_future(nodes[1].kv.create(f"k{number}", "v")) for number in range(10)]
         await asyncio.sleep(0)
     results = await asyncio.gather(*calls, return_exceptions=True)
     errors = [result for result in results if isinstance(result, GossipError)]
-    assert {(error.reason, error.may_have_taken_effect) for error in errors} == {(Reason.QUEUE_LIMIT, False)}
+    assert {(error.reason, error.may_have_taken_effect) for error in errors} == {(Reason.DECISION_LIMIT, False)}
     assert len([entry async for entry in nodes[1].kv.list()]) == 10 - len(errors) >= 2
     assert await nodes[1].get_lock("job") is None
 

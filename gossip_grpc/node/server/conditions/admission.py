@@ -1,21 +1,28 @@
-"""Rejects the conditional writes that would only wait until their deadline, so that the others still succeed."""
+"""Holds back the conditional writes that would miss their deadline, so that the others still succeed."""
 
 from __future__ import annotations
 
+import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
+from math import inf
 
 from gossip_grpc.errors import LimitError, Reason
 
-ALWAYS_ADMITTED, MAX_CALLS = 64, 1_000
-"""The calls in progress that fill a group and need no estimate, and the most that a node has at all."""
+MIN_CALLS, MAX_CALLS = 8, 1_000
+"""The calls that a node has in progress without an estimate, and at most."""
+
+MAX_WAITING_CALLS = 10_000
 
 RATE_PERIOD = 1.0
 """Seconds over which the rate of finished calls is measured."""
 
-WAIT_SHARE = 0.4
-"""The share of its time that a call may expect to wait."""
+MIN_RATE = 32.0
+"""The calls a second that are assumed of a node that has been idle."""
+
+WAIT_SHARE, WORK_SHARE = 0.3, 0.4
+"""The share of its time for which a call waits here, and the share of the rest that it may expect to take."""
 
 
 class Admission:
@@ -27,28 +34,58 @@ class Admission:
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
         self._running = 0
+        self._overloaded_until = -inf
         self._finished_at: deque[float] = deque(maxlen=10 * MAX_CALLS)
+        self._waiting: dict[asyncio.Future[None], None] = {}  # an ordered set
 
-    @contextmanager
-    def admit(self, deadline: float, *, is_renewal: bool) -> Iterator[None]:
-        """Count a call. The renewal or release of a lock is not shed, because its holder has work in progress.
+    async def wait_for_room(self, deadline: float) -> None:
+        """Wait until a call would probably meet its deadline. Call `count_call` without waiting in between.
 
         Raises:
-            LimitError: the call would probably miss its deadline.
+            LimitError: there was no room in time.
         """
         now = self._clock()
+        give_up_at = now + WAIT_SHARE * (deadline - now)
+        while self._running >= self._find_limit(deadline - now, self._measure_rate(now)):
+            waiting = len(self._waiting)
+            is_hopeless = now < self._overloaded_until and waiting >= MIN_CALLS  # a wait costs CPU too
+            if is_hopeless or now >= give_up_at or waiting >= MAX_WAITING_CALLS:
+                self._overloaded_until = now + RATE_PERIOD
+                raise LimitError(
+                    f"{self._running:,} conditional writes are waiting for the voters, so nothing was written; retry "
+                    "shortly, or make fewer calls at once",
+                    reason=Reason.DECISION_LIMIT,
+                )
+            woken: asyncio.Future[None] = asyncio.Future()
+            self._waiting[woken] = None
+            try:
+                await asyncio.wait([woken], timeout=give_up_at - now)
+            finally:
+                self._waiting.pop(woken, None)
+            now = self._clock()
+        self._wake_next()  # the room may have grown
+
+    def _measure_rate(self, now: float) -> float:
         while self._finished_at and self._finished_at[0] < now - RATE_PERIOD:
             self._finished_at.popleft()
-        expected = WAIT_SHARE * (deadline - now) * len(self._finished_at) / RATE_PERIOD
-        if self._running >= (2 * MAX_CALLS if is_renewal else min(max(expected, ALWAYS_ADMITTED), MAX_CALLS)):
-            raise LimitError(
-                f"{self._running:,} conditional writes are waiting for the voters, so nothing was written; retry "
-                "shortly, or make fewer calls at once",
-                reason=Reason.QUEUE_LIMIT,
-            )
+        return max(len(self._finished_at) / RATE_PERIOD, MIN_RATE)
+
+    @staticmethod
+    def _find_limit(seconds: float, rate: float) -> float:
+        return min(max(WORK_SHARE * seconds * rate, MIN_CALLS), MAX_CALLS)
+
+    def _wake_next(self) -> None:
+        """The newest call has the most time left."""
+        if self._waiting:
+            self._waiting.popitem()[0].set_result(None)
+
+    @contextmanager
+    def count_call(self) -> Iterator[None]:
+        """Count a call while it is in progress."""
         self._running += 1
         try:
             yield
             self._finished_at.append(self._clock())
         finally:
             self._running -= 1
+            self._wake_next()

@@ -37,6 +37,7 @@ STATUS: dict[Reason, grpc.StatusCode] = {
     Reason.WATCH_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.QUERY_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.QUEUE_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,
+    Reason.DECISION_LIMIT: grpc.StatusCode.RESOURCE_EXHAUSTED,  # a retry delay would hold back the other calls too
     Reason.SLOW_WATCHER: grpc.StatusCode.RESOURCE_EXHAUSTED,
     Reason.SESSION_BEHIND: grpc.StatusCode.DEADLINE_EXCEEDED,
     Reason.SESSION_LOST: grpc.StatusCode.DATA_LOSS,
