@@ -21,7 +21,8 @@ def test_the_size_of_a_set_is_not_counted_while_other_keys_expire():
         with count_work() as work:
             assert engine.store.sets.size("s", 2.0) == elements
             assert len(list(islice(engine.store.sets.iter_elements("s", None, 2.0), 5))) == 5
-            assert len(engine.store.sets.list_additions("s", ["1", "gone"])) == 1
+        assert len(engine.store.sets.list_additions("s", ["1", "gone"])) == 1
+        assert len(list(engine.store.sets.iter_elements("s", None, 2.0))) == elements
         assert not list(engine.store.sets.iter_elements("s", None, 61.0))
         assert engine.store.sets.size("s", 61.0) == 0
         return work.lines
@@ -38,6 +39,7 @@ def test_hidden_keys_are_found_without_a_scan_of_others():
         leases.set_down("a", 0.0, down=True)
         with count_work() as work:
             assert [record.slot for record in leases.hidden_registers(0.0, "a/")] == ["a/1", "a/2"]
+        assert len(leases.hidden_registers(0.0)) == others + 2
         leases.set_down("a", 0.0, down=False)
         assert leases.hidden_keys.is_empty
         return work.lines

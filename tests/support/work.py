@@ -9,7 +9,10 @@ from types import SimpleNamespace
 
 @contextmanager
 def count_work():
-    """Yield an object whose `lines` are the lines of Python that this thread executes in the block."""
+    """Yield an object whose `lines` are the lines of Python that this thread executes in the block.
+
+    Those lines do not count for coverage, which needs the same hook.
+    """
     work, previous = SimpleNamespace(lines=0), sys.gettrace()
 
     def trace(_frame, event, _argument):
