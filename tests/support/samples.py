@@ -115,6 +115,7 @@ few_members = st.builds(
     st.sampled_from(["", "0.1.0"]),
     st.booleans(),
     st.sampled_from([0.0, 1.5]),
+    first_incarnation=st.integers(0, 2),
 )
 
 

@@ -3,15 +3,12 @@
 All instances of a node share a short period. That period is longer for many instances, and restarts whenever one of
 them is registered again. An instance on another machine has probably survived the node, and has a longer minimum.
 Under overload, clients take longer to fail over, so every period ends later.
-
-An instance's grace ends as soon as it is registered again. Otherwise the old record would bring the instance back if it
-stopped soon afterwards.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Iterable
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from math import inf
 from typing import TypeGuard
 
@@ -24,11 +21,15 @@ FAILOVER_GRACE = 1.0
 FAILOVER_GRACE_PER_INSTANCE, MAX_FAILOVER_GRACE = 0.01, 20.0
 """Extra seconds for each further instance of the node, and the cap on the total. A client moves all its instances."""
 
+FENCE_PREFIX = f"{RESERVED_PREFIX}fence/"
+"""Begins the key of a fence (node/discovery/fences.py). The ID of its writer and the key of its instance follow."""
+
 
 @dataclass(slots=True)
 class _GracePeriod:
     deadline: float
-    minimum_ends: dict[str, float]  # by the key of each instance that has not been registered again
+    minimum_ends: dict[str, float]  # by the key of each instance
+    registered: set[str] = field(default_factory=set)  # the keys of those that have been registered again
 
 
 class FailoverGrace:
@@ -36,13 +37,11 @@ class FailoverGrace:
 
     Attributes:
         minimum_of: returns the minimum grace of an instance's record in seconds. The core cannot decode instances.
-        takes_over: whether a new registration of an instance ends the grace of its record at a lost node.
         measure_overload: returns the seconds that a call may currently take because of overload.
     """
 
     def __init__(self) -> None:
         self.minimum_of: Callable[[Record], float] = lambda _: 0.0
-        self.takes_over: Callable[[Record, Record], bool] = lambda _new, _lost: True
         self.measure_overload: Callable[[], float] = lambda: 0.0
         self._periods: dict[str, _GracePeriod] = {}  # by node ID
 
@@ -77,16 +76,13 @@ class FailoverGrace:
             period.minimum_ends.setdefault(instance.slot, now + self.minimum_of(instance))
             period.deadline = min(period.deadline, now + _shared_period(len(period.minimum_ends)))
 
-    def on_registered(self, instance: Record, find_record: Callable[[str], Record | None], now: float) -> list[str]:
-        """End the grace of an instance that a live node has written. Returns the instance's keys at lost nodes."""
-        ended = []
+    def on_registered(self, instance: Record, now: float) -> None:
+        """Restart the periods in which an instance is, because a live node has written it."""
         for node_id, period in self._periods.items():
-            old_key = key_at_node(instance.slot, node_id)
-            if old_key in period.minimum_ends and self.takes_over(instance, find_record(old_key) or instance):
-                del period.minimum_ends[old_key]
-                period.deadline = max(period.deadline, now + _shared_period(len(period.minimum_ends)))
-                ended.append(old_key)
-        return ended
+            if (key := key_at_node(instance.slot, node_id)) in period.minimum_ends and key not in period.registered:
+                period.registered.add(key)
+                remaining = len(period.minimum_ends) - len(period.registered)
+                period.deadline = max(period.deadline, now + _shared_period(remaining))
 
     def expire_periods(self, now: float) -> list[str]:
         """End the grace of the instances that are due, and return the IDs of their nodes."""
@@ -107,6 +103,16 @@ def is_instance(slot: Hashable) -> TypeGuard[str]:
 def key_at_node(key: str, node_id: str) -> str:
     """Return the key of the same instance at another node. The last segment of an instance's key is its node ID."""
     return f"{key.rpartition('/')[0]}/{node_id}"
+
+
+def key_of_fence(key: str, writer: str) -> str:
+    """Return the key of a node's fence for the instance record with this key."""
+    return f"{FENCE_PREFIX}{writer}{key}"
+
+
+def find_fenced_key(slot: str) -> str:
+    """Return the key of the record for which a slot holds a fence; empty if it holds none."""
+    return slot[slot.find(RESERVED_PREFIX, 1) :] if slot.startswith(FENCE_PREFIX) else ""
 
 
 def _shared_period(instances: int) -> float:

@@ -8,6 +8,7 @@ A lease (records.py) implies its own deletion. Each node turns it into a tombsto
 | ENDED   | it is *abandoned*: node-bound, and its origin is not a current member       | no      | yes       |
 | OVERDUE | it has expired by this node's wall clock, and its timer still runs          | no      | no        |
 | HIDDEN  | it is node-bound, and its origin is a member that is DEAD or has left       | no      | no        |
+| HIDDEN  | it is a service instance whose claims are all fenced                        | no      | no        |
 | SHOWN   | otherwise                                                                   | yes     | no        |
 
 So a wrong wall clock can hide a value but never remove it. A stored lease may have no timer. Such a lease is ENDED
@@ -27,7 +28,7 @@ from enum import Enum, auto
 from heapq import heapify, heappop, heappush
 from typing import cast
 
-from gossip_grpc.core.crdt.failover_grace import FailoverGrace, is_instance, key_at_node
+from gossip_grpc.core.crdt.failover_grace import FailoverGrace, find_fenced_key, is_instance, key_at_node
 from gossip_grpc.core.model.changes import ChangeLog, UpdateCause
 from gossip_grpc.core.model.records import Kind, Lease, Origin, Record
 from gossip_grpc.core.model.sorted_keys import SortedKeys
@@ -77,10 +78,12 @@ class Leases:
         wall_offset: Unix time minus monotonic time, in seconds.
         down: the IDs of members that are DEAD or have left.
         grace: the grace periods of service instances.
-        on_instance_change: called with the key of an instance's lease that enters or leaves its slot. Must not write.
+        on_instance_change: called with the key of an instance whose lease or fence changes. Must not write.
         hidden_keys: the keys of the node-bound registers that are not SHOWN.
         service_stamps: a reader's token for each service that it has cached, by the prefix of the service's keys. A
             token is removed whenever the service's instances may have changed.
+        is_from_earlier_run: whether an instance was written before its node's last start. If it is hidden, it stays so
+            until the node has restored it, because the member record may arrive first.
         shares_network: whether the private addresses in a node's instances mean the same as at this node.
         expired: the total number of leases that have expired or been abandoned.
         ended_count: the number of ENDED leases that are still in their slots.
@@ -103,6 +106,7 @@ class Leases:
         self.down: set[str] = set()
         self.grace = FailoverGrace()
         self.on_instance_change: Callable[[str], None] = lambda _: None
+        self.is_from_earlier_run: Callable[[Record], bool] = lambda _: False
         self.shares_network: Callable[[str], bool] = lambda _: True
         self.hidden_keys = SortedKeys()
         self.service_stamps: dict[str, object] = {}
@@ -119,6 +123,8 @@ class Leases:
         self._changes = changes
         self._states: dict[Hashable, LeaseState] = {}  # by slot
         self._bound: dict[str, dict[Hashable, Record]] = {}  # node-bound leases, by node ID and slot
+        self._fences: dict[str, set[str]] = {}  # their slots, by the key of the instance
+        self._ends_all_claims: Callable[[Record], bool] = lambda _: False
         self._expiry_heap: list[tuple[int, int, Hashable]] = []  # expiry time, tie-breaker, slot
         self._number = 0
         self._latest_expiry = 0  # the latest expiry time that has passed, in Unix milliseconds
@@ -130,7 +136,7 @@ class Leases:
         slot = record.slot
         if lease_of(record).node_bound:
             self._bound.setdefault(record.origin.node_id, {})[slot] = record
-            if record.origin.node_id in self.down and is_instance(slot) and not self._has_moved(record):
+            if record.origin.node_id in self.down and is_instance(slot):
                 self.grace.on_late_arrival(record, now)
         state = self._states[slot] = _ENDED if ended else self._compute_state(record, now)
         self._index_state(record, None, state)
@@ -142,10 +148,17 @@ class Leases:
             self._tombstones.drop(record.dot)
             if state is not _OVERDUE:
                 self._schedule_expiry(record)
-        if state is _SHOWN and is_instance(slot) and record.origin.node_id not in self.down:
-            self._end_grace(record, now)
-            self.on_instance_change(slot)
+        if is_instance(slot):
+            self._on_instance_added(record, now)
         return state is _SHOWN
+
+    def _on_instance_added(self, record: Record, now: float) -> None:
+        if key := find_fenced_key(record.slot):
+            self._fences.setdefault(key, set()).add(record.slot)
+            self._refresh_fenced(key, now)
+        elif self.is_shown(record) and record.origin.node_id not in self.down:
+            self.grace.on_registered(record, now)
+        self.on_instance_change(key or record.slot)
 
     def add_expiring(self, records: list[Record], now: float) -> list[str]:
         """Like `add_lease`, for many keys that have a timer and are not node-bound. Returns the visible keys."""
@@ -177,7 +190,11 @@ class Leases:
             self._expiry_heap = list(scheduled.values())
             heapify(self._expiry_heap)
         if is_instance(slot):
-            self.on_instance_change(slot)
+            if key := find_fenced_key(slot):
+                self._fences[key].remove(slot)
+                if not self._fences[key]:
+                    del self._fences[key]
+            self.on_instance_change(key or slot)
         return state is _SHOWN
 
     def is_shown(self, record: Record) -> bool:
@@ -234,6 +251,30 @@ class Leases:
         found = (bound.get(key_at_node(key, node_id)) for node_id, bound in self._bound.items())
         return [record for record in found if record is not None]
 
+    # Fences
+
+    def set_fence_rule(self, ends_all_claims: Callable[[Record], bool], now: float) -> None:
+        """Set the test of whether an instance's fences end all its claims. The core can decode neither."""
+        self._ends_all_claims = ends_all_claims
+        for key in self._fences:
+            self._refresh_fenced(key, now)
+
+    def has_fence(self, key: str) -> bool:
+        """Whether any node has written a fence for the instance record with this key."""
+        return key in self._fences
+
+    def find_fences(self, key: str) -> list[Record]:
+        """Return all nodes' fences for the instance record with this key."""
+        return [self._record_at(slot) for slot in self._fences.get(key, ())]
+
+    def is_fenced(self, record: Record) -> bool:
+        """Whether a record is an instance whose claims have all been ended by fences."""
+        return record.slot in self._fences and self._ends_all_claims(record)
+
+    def _refresh_fenced(self, key: str, now: float) -> None:
+        if key in self._states:
+            self._refresh_lease(self._record_at(key), now)
+
     # State transitions
 
     def deadline(self) -> float:
@@ -281,26 +322,10 @@ class Leases:
         self._refresh_node(node_id, now)
 
     def _start_grace(self, node_id: str, lost: Origin | None, now: float, *, is_down: bool = False) -> None:
-        """Start the grace period for a node's visible service instances, except those that have already moved."""
-        waiting = [
-            record
-            for key, record in self._bound.get(node_id, {}).items()
-            if is_instance(key) and self._states[key] is _SHOWN and not self._has_moved(record)
-        ]
+        """Start the grace period for a node's visible service instances."""
+        bound = self._bound.get(node_id, {})
+        waiting = [record for key, record in bound.items() if is_instance(key) and self._states[key] is _SHOWN]
         self.grace.start_period(node_id, lost, waiting, now, is_down=is_down)
-
-    def _has_moved(self, instance: Record) -> bool:
-        """Whether an instance has a newer, visible registration at another node."""
-        return any(
-            other.clock > instance.clock and self.is_shown(other) and self.grace.takes_over(other, instance)
-            for other in self.find_instance_records(instance.slot)
-        )
-
-    def _end_grace(self, instance: Record, now: float) -> None:
-        """Hide the records at lost nodes that a new registration replaces."""
-        for key in self.grace.on_registered(instance, self._slots[Kind.REGISTER].get, now):
-            if key != instance.slot and key in self._states:
-                self._refresh_lease(self._record_at(key), now)
 
     def _refresh_node(self, node_id: str, now: float) -> None:
         """Recompute the state of all leases bound to a node."""
@@ -356,15 +381,17 @@ class Leases:
         origin, lease = record.origin, lease_of(record)
         member = self._members.get(origin.node_id)
         member_origin = None if member is None else member.origin
-        is_in_grace = self.grace.covers(record)
+        is_fenced = self.is_fenced(record)
+        is_in_grace = self.grace.covers(record) and not is_fenced
         if is_in_grace and self._states.get(record.slot) is _SHOWN:
             member_origin = origin
         if is_over(record, now, self.wall_offset, member_origin):
             is_abandoned = lease.node_bound and origin != member_origin
             return _OVERDUE if lease.lifetime and not is_abandoned else _ENDED
-        if lease.node_bound and origin.node_id in self.down and not is_in_grace:
+        if is_fenced or (lease.node_bound and origin.node_id in self.down and not is_in_grace):
             return _HIDDEN
-        return _SHOWN
+        was_hidden = self._states.get(record.slot, _SHOWN) is not _SHOWN
+        return _HIDDEN if was_hidden and is_instance(record.slot) and self.is_from_earlier_run(record) else _SHOWN
 
     def _record_at(self, slot: Hashable) -> Record:
         return self._slots[Kind.REGISTER if type(slot) is str else Kind.SET_ELEMENT][slot]

@@ -287,6 +287,7 @@ class Member(NamedTuple):
         is_standalone: whether the node has neither seeds nor a list of voters (conditions/site_voters.py).
         conditional_prefixes: the keys that its site decides, if the node is a voter (conditions/site_keys.py).
         is_retired: whether it has left with `leave --wait`, so that its name and address are free for another cluster.
+        first_incarnation: the incarnation with which its process started; 0 if the member or a relay does not tell.
     """
 
     incarnation: int
@@ -301,6 +302,7 @@ class Member(NamedTuple):
     is_standalone: bool = False
     conditional_prefixes: tuple[str, ...] = ()
     is_retired: bool = False
+    first_incarnation: int = 0
 
 
 class UnreachableReason(IntEnum):

@@ -15,6 +15,7 @@
 | `sessions`  | a session sees all its earlier reads and writes, and its writes win over them                 |
 | `majority`  | at most one side of a partition has a majority; see majority.py                               |
 | `resilience`| a healthy cluster ends in sync, and has a majority or says what to do; see resilience.py      |
+| `listings`  | no healthy instance goes missing, and none returns after its end; see checkers/listings.py    |
 | `heals`     | checksum repair only happens for known causes; see heals.py                                   |
 
 ordering.py checks batches and events, and sites/checks.py has further checks for clusters with sites.
@@ -35,6 +36,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.checkers import check_invariants
 from gossip_grpc.lab.sim.checkers.counter_bounds import CounterBounds
+from gossip_grpc.lab.sim.checkers.listings import ListingCheck
 from gossip_grpc.lab.sim.checkers.records import is_leased_key, is_purged, record_rank
 from gossip_grpc.lab.sim.checkers.values import Deletion, find_ghosts, find_lease_violations
 from gossip_grpc.lab.sim.heals import find_unexplained_repair
@@ -99,6 +101,8 @@ class WorldMonitor:
         self._ready: dict[str, Engine] = {}
         MajorityCheck(world)
         OrderingCheck(world)
+        if world.services is not None:
+            ListingCheck(world, world.services)
         self.site_checks = SiteChecks(world, world.sites).counts if world.sites else CheckCounts()
         for spec in world.schedule.clusters:
             ResilienceCheck(world, spec)

@@ -62,6 +62,7 @@ class ServiceEvent(NamedTuple):
         registry: that of the node's process.
         had_converged: whether all nodes were running and had the same records just before.
         serving: the workers whose calls for the service were all open and not draining just before.
+        has_effect: False for the call of a deregistered holder, and for the end of a call that was not open.
     """
 
     time: float
@@ -69,6 +70,7 @@ class ServiceEvent(NamedTuple):
     registry: SimulatedRegistry
     had_converged: bool
     serving: frozenset[str]
+    has_effect: bool
 
 
 class SimulatedRegistry:
@@ -76,6 +78,7 @@ class SimulatedRegistry:
 
     Attributes:
         calls: the calls that their workers have not closed, by service and worker.
+        last_served: when it last handled an input while it served.
     """
 
     def __init__(self, world: _World, host: SimulatedHost, engine: Engine) -> None:
@@ -83,7 +86,9 @@ class SimulatedRegistry:
         self.engine = engine
         self.state = Registrations(engine, self, FAILOVER_GRACE)
         self.calls: dict[tuple[str, str], HoldCall] = {}
+        self.last_served = world.now
         self._world = world
+        self._with_ttl: set[str] = set()
         self._is_restored = False
         self._timer = math.inf
 
@@ -92,18 +97,30 @@ class SimulatedRegistry:
         """Whether the process runs, and responds to clients."""
         return self.host.engine is self.engine and self._is_restored and not (self.host.paused or self.state.is_closed)
 
+    def has_expired(self, service: str) -> bool:
+        """Whether this process has had a TTL for a service, and no longer has it."""
+        return service in self._with_ttl and service not in self._list_ttls()
+
+    def _list_ttls(self) -> set[str]:
+        return {held.instance.service for held in self.state.instances.values() if TTL_CLAIM in held.claims}
+
     def _now(self) -> float:
         return self.host.monotonic_time(self._world.now)
+
+    def restore_when_ready(self) -> None:
+        """Restore the instances of the previous run, once."""
+        if self.engine.ready and not (self.engine.leaving or self._is_restored):
+            self._is_restored = True
+            self.state.restore(self._now())
 
     def after_input(self) -> None:
         """Follow the node's stage, and set the timer."""
         if self.engine.leaving:
             self.state.close()
-        elif self.engine.ready and not self._is_restored:
-            self._is_restored = True
-            self.state.restore(self._now())
-            self._world.pump(self.host)
         self.state.take_changes()
+        self._with_ttl |= self._list_ttls()
+        if self.is_serving:
+            self.last_served = self._world.now
         due = max(self.host.to_virtual_time(self.state.deadline()), self._world.now)
         if due < self._timer:
             self._timer = due
@@ -119,8 +136,8 @@ class SimulatedRegistry:
             self.state.tick(max(self._now(), deadline))
         self._world.pump(self.host)
 
-    def apply(self, action: Action) -> None:
-        """Execute a client's action, as `node/server/servicers/discovery.py` does.
+    def apply(self, action: Action) -> bool:
+        """Execute a client's action as `node/server/servicers/discovery.py` does, and return whether it has an effect.
 
         Raises:
             ProtocolError: the node rejects the action.
@@ -133,9 +150,12 @@ class SimulatedRegistry:
             instance.health = instances.DRAINING if is_draining else instances.HEALTHY
             claim = _build_claim(instance, worker, merge.identify_holder(worker.removesuffix("trial")))
             claim = claim._replace(is_unique=worker.startswith("r"))
-            if not self.state.was_deregistered(claim):
-                self.calls[service, worker] = HoldCall(self.state.register(claim, (worker,), now), claim)
-        elif action.verb == "release" and (call := self.calls.pop((service, args[0]), None)) is not None:
+            if self.state.was_deregistered(claim):
+                return False
+            self.calls[service, worker] = HoldCall(self.state.register(claim, (worker,), now), claim)
+        elif action.verb == "release":
+            if (call := self.calls.pop((service, args[0]), None)) is None or call.is_ended:
+                return False
             if args[1]:
                 self.state.await_reconnect(call.held, call.claim, now)
             self.state.release(call.held, (args[0],), now)
@@ -146,6 +166,7 @@ class SimulatedRegistry:
             self.state.deregister(key, self.host.name if args[0] else None, now)
         elif action.verb == "unhealthy" and (held := self.state.instances.get(key)) is not None:
             self.state.on_health(held, Health(cause="connection refused"), now)
+        return True
 
     def apply_write(self, work: Callable[[float], _T]) -> _T:
         """Write to the engine."""
@@ -179,20 +200,28 @@ class SimulatedServices:
     Attributes:
         registries: that of each node's current or last process, by the node's name.
         events: in order of time.
+        after_event: hooks called with each new event.
     """
 
     def __init__(self, world: _World) -> None:
         self.registries: dict[str, SimulatedRegistry] = {}
         self.events: list[ServiceEvent] = []
+        self.after_event: list[Callable[[ServiceEvent], object]] = []
         self._world = world
         world.after_input.append(self._after_input)
         for host in world.hosts.values():
             self._after_input(host)
 
-    def _after_input(self, host: SimulatedHost) -> None:
+    def restore_when_ready(self, host: SimulatedHost) -> None:
+        """Call this before a host's effects, so that the registry's writes are sent with the member record."""
         if host.engine is not None:
             if host.name not in self.registries or self.registries[host.name].engine is not host.engine:
                 self.registries[host.name] = SimulatedRegistry(self._world, host, host.engine)
+            self.registries[host.name].restore_when_ready()
+
+    def _after_input(self, host: SimulatedHost) -> None:
+        if host.engine is not None:
+            self.restore_when_ready(host)
             self.registries[host.name].after_input()
 
     def apply(self, action: Action) -> None:
@@ -209,6 +238,8 @@ class SimulatedServices:
         ]
         serving = frozenset(one.caller for one in claims) - {one.caller for one in claims if one.is_draining}
         with suppress(ProtocolError):
-            registry.apply(action)
-            self.events.append(ServiceEvent(world.now, action, registry, had_converged, serving))
+            has_effect = registry.apply(action)
+            self.events.append(ServiceEvent(world.now, action, registry, had_converged, serving, has_effect))
+            for observe in self.after_event:
+                observe(self.events[-1])
         world.pump(registry.host)

@@ -129,10 +129,12 @@ class World:
             self.exchanges = calls.SiteCalls(*parts, tcp=self.tcp)
             self.connections = links.SiteLinks(*parts, self.tcp)
         self._ended = [0, 0, 0]  # rounds of exited processes: started, agreed, failed
+        self.services: SimulatedServices | None = None
         for spec in schedule.clusters:
             self._build_cluster(spec)
         has_services = any(action.verb in SERVICE_VERBS for action in schedule.actions)
-        self.services = SimulatedServices(self) if has_services else None
+        if has_services:
+            self.services = SimulatedServices(self)
         self._sample_at(1)
 
     @property
@@ -200,7 +202,7 @@ class World:
         stores = [Store(host.new_origin(0.0)) for host in hosts]
         for host, store in zip(hosts, stores, strict=True):
             member = mark_abstains(host.member_record(), is_set=not spec.declared)  # as the node will announce it
-            store.write(Kind.MEMBER, host.name, member._replace(incarnation=1), 0.0)
+            store.write(Kind.MEMBER, host.name, member._replace(incarnation=1, first_incarnation=1), 0.0)
         records = [record for store in stores for record in store.records()]
         if spec.preload:
             self.history.preloaded[spec.name] = spec.preload
@@ -267,6 +269,8 @@ class World:
     def pump(self, host: SimulatedHost) -> None:
         """Execute the effects of a running host's protocol after an input, and call the hooks."""
         engine = self._engine_of(host)
+        if self.services is not None:
+            self.services.restore_when_ready(host)
         for broken in host.invariants.find_violations():
             self.failures.append(f"invariants: {broken} (at {host.name}, {self.now:.3f} s)")
         if host.commits is not None:

@@ -15,11 +15,11 @@ from __future__ import annotations
 
 import re
 import time
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Iterable, Iterator, Mapping
 from functools import lru_cache
 from ipaddress import ip_address
 from itertools import groupby
-from typing import cast
+from typing import Generic, NamedTuple, TypeVar, cast
 
 from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
@@ -33,8 +33,8 @@ from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import merge
-from gossip_grpc.node.discovery.merge import TTL_HOLDER, NodeRecord, merge_records
+from gossip_grpc.node.discovery import fences
+from gossip_grpc.node.discovery.merge import TTL_HOLDER, UNNAMED_HOLDER, NodeRecord, merge_records
 from gossip_grpc.process.config.addresses import Address
 
 PREFIX = f"{RESERVED_PREFIX}service/"
@@ -189,41 +189,80 @@ def _classify_address(text: str) -> tuple[bool, bool]:
     return (address := ip_address(text)).is_loopback, address.is_global
 
 
-def takes_over(store: Store, new: Record, lost: Record) -> bool:
-    """Whether a new record of an instance ends the grace period of its record at a lost node."""
-    if f"/{_HOLDER_MARK}" in new.slot or is_foreign(store, new) != is_foreign(store, lost):
-        return False
-    pair = describe_records(store, [new, lost])
-    if len(pair) < 2:
-        return True
-    # A restored record is no new registration, although its node may have written it after the holder's move.
-    return not stored_instance(new).stored_is_unattended and merge.takes_over(*pair) and not merge.defers_to(*pair)
-
-
 def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
-    return [
-        NodeRecord(
-            record,
-            holders=_holders_of(stored := stored_instance(record)),
-            is_draining=stored.health == DRAINING,
-            is_checked=stored.stored_is_checked,
-            is_attended=not stored.stored_is_unattended and record.origin.node_id not in store.leases.down,
-            is_healthy=stored.health == HEALTHY,
-            is_unverified=stored.health == UNHEALTHY and stored.cause_code == UNVERIFIED,
-        )
-        for record in records
-        if instance_of(store, record) is not None
-    ]
+    found, members = [], store.members()
+    for record in records:
+        claims = _read_claims(record)
+        if claims is not None and (stamps := _without_fenced(store, record, claims.stamps)):
+            member = members.get(name := record.origin.node_id)
+            is_live = member is not None and member.origin == record.origin and name not in store.leases.down
+            is_attended = is_live and not claims.is_restored
+            found.append(NodeRecord(record, stamps, claims.is_draining, claims.is_checked, is_attended, *claims[-2:]))
+    return found
 
 
-def _holders_of(stored: discovery_pb2.Instance) -> frozenset[int]:
-    """A stored record may list no holders, but a TTL shows one."""
-    return frozenset(stored.stored_holders or ([TTL_HOLDER] if stored.HasField("ttl") else []))
+def read_stamps(record: Record) -> Mapping[int, int]:
+    """Return the holders of a record with their stamps, including fenced ones; none if the record is invalid."""
+    claims = _read_claims(record)
+    return {} if claims is None else claims.stamps
 
 
-def find_visible_records(store: Store, key: str) -> list[NodeRecord]:
-    """Return the visible records that all nodes have of the instance with this key."""
-    return describe_records(store, _get_records(store, store.registers.keys.after(f"{_without_node(key)}/")))
+def is_from_earlier_run(store: Store, record: Record) -> bool:
+    """Whether a record is an instance that its node has written before its last start."""
+    if instance_of(store, record) is None:
+        return False
+    return 0 < stored_instance(record).stored_first_incarnation < first_incarnation_of(store, record.origin.node_id)
+
+
+def first_incarnation_of(store: Store, node_id: str) -> int:
+    """Return the incarnation with which a member's process started; 0 if it is unknown."""
+    member = store.members().get(node_id)
+    return 0 if member is None else member_of(member).first_incarnation
+
+
+def has_only_fenced_claims(store: Store, record: Record) -> bool:
+    """Whether fences have ended all claims in a record."""
+    return not _without_fenced(store, record, read_stamps(record))
+
+
+def _without_fenced(store: Store, record: Record, stamps: Mapping[int, int]) -> Mapping[int, int]:
+    if not store.leases.has_fence(record.slot):
+        return stamps
+    fence = fences.read_fence(store, record.slot)
+    return {holder: stamp for holder, stamp in stamps.items() if stamp > fences.stamp_of(fence, holder)}
+
+
+class _Claims(NamedTuple):
+    """The properties of a `NodeRecord` that depend only on the record."""
+
+    stamps: Mapping[int, int]
+    is_draining: bool
+    is_checked: bool
+    is_restored: bool
+    is_healthy: bool
+    is_unverified: bool
+
+
+def _read_claims(record: Record) -> _Claims | None:
+    if not record.is_lease:
+        return None
+    return _claims_cache[record.slot, lease_of(record).value, record.origin.node_id, record.clock]
+
+
+def _decode_claims(key: str, value: str | bytes, node_id: str, clock: int) -> _Claims | None:
+    if _decode_instance(key, value, node_id, "") is None:
+        return None
+    stored = discovery_pb2.Instance.FromString(cast("bytes", value))
+    # A stored record may have neither holders nor stamps. No call is later than the write that follows it.
+    holders = stored.stored_holders or [TTL_HOLDER if stored.HasField("ttl") else UNNAMED_HOLDER]
+    return _Claims(
+        {holder: min(stored.stored_stamps.get(holder) or clock, clock) for holder in holders},
+        is_draining=stored.health == DRAINING,
+        is_checked=stored.stored_is_checked,
+        is_restored=stored.stored_is_unattended,
+        is_healthy=stored.health == HEALTHY,
+        is_unverified=stored.health == UNHEALTHY and stored.cause_code == UNVERIFIED,
+    )
 
 
 def find_listing_nodes(store: Store, key: str) -> list[str]:
@@ -248,25 +287,23 @@ def instance_of(store: Store, record: Record) -> discovery_pb2.Instance | None:
     return _decode_cache[record.slot, lease_of(record).value, name, zone]
 
 
-_CacheKey = tuple[str, str | bytes, str, str]
+_T = TypeVar("_T")
 
 
-class _DecodeCache(dict[_CacheKey, discovery_pb2.Instance | None]):
-    """Recently decoded instances. Evicts by age, because a listing larger than a fixed-size cache would always miss."""
+class _DecodeCache(dict[tuple[object, ...], _T | None], Generic[_T]):
+    """Recently decoded records. Evicts by age, because a listing larger than a fixed-size cache would always miss."""
 
-    def __init__(self) -> None:
-        self._older: dict[_CacheKey, discovery_pb2.Instance | None] = {}
+    def __init__(self, decode: Callable[..., _T | None]) -> None:
+        self._decode = decode
+        self._older: dict[tuple[object, ...], _T | None] = {}
         self._until = 0.0
 
-    def __missing__(self, coded: _CacheKey) -> discovery_pb2.Instance | None:
+    def __missing__(self, coded: tuple[object, ...]) -> _T | None:
         if len(self) > DECODE_CACHE_MIN_SIZE and time.monotonic() > self._until:
             self._older, self._until = self.copy(), time.monotonic() + DECODE_CACHE_TTL
             self.clear()
-        found = self[coded] = self._older.get(coded) or _decode_instance(*coded)
+        found = self[coded] = self._older.get(coded) or self._decode(*coded)
         return found
-
-
-_decode_cache = _DecodeCache()
 
 
 def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> discovery_pb2.Instance | None:
@@ -294,6 +331,9 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
     if is_unverified and instance.health == UNHEALTHY:
         instance.cause_code = UNVERIFIED
     return instance
+
+
+_decode_cache, _claims_cache = _DecodeCache(_decode_instance), _DecodeCache(_decode_claims)
 
 
 def iter_instances(

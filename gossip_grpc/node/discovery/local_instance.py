@@ -88,8 +88,9 @@ class LocalInstance:
         first_caller: the non-draining client that has held the instance longest with a call; empty if there is none.
         is_local: whether its address belonged to this machine when it was registered.
         is_checked: whether it has a check, or had one before the node restarted.
-        is_yielding: whether another node has taken over a claim.
-        claimed_clock: the value of the node's clock at the last registration or renewal.
+        called_at: the clock of each holder's last call.
+        stamps: the stamp of each holder in the record. A call that changes nothing, such as a renewal, keeps it.
+        served_at: the clock of the last call that was not draining; 0 if there was none since the node started.
     """
 
     def __init__(self, key: str, instance: discovery_pb2.Instance, health: Health, *, is_local: bool) -> None:
@@ -101,13 +102,20 @@ class LocalInstance:
         self.check: ActiveCheck | None = None
         self.first_caller = ""
         self.is_local = is_local
-        self.is_checked = self.is_yielding = False
-        self.claimed_clock = 0
+        self.is_checked = False
+        self.called_at: dict[int, int] = {}
+        self.stamps: dict[int, int] = {}
+        self.served_at = 0
 
     @property
     def is_deregistered(self) -> bool:
         """Whether the instance has ended at this node. A new registration creates a new object."""
         return self.phase in (Phase.ENDED, Phase.ADDRESS_LOST)
+
+    @property
+    def holder_ids(self) -> set[int]:
+        """The holders of all claims."""
+        return {one for claim in self.claims.values() for one in claim.holder_ids}
 
     def current_instance(self) -> discovery_pb2.Instance:
         """Return the instance to replicate, with its current health."""
@@ -118,14 +126,16 @@ class LocalInstance:
             current.cause, current.cause_code = self.health.cause, self.health.cause_code
         return current
 
-    def encode_record(self) -> bytes:
+    def encode_record(self, first_incarnation: int) -> bytes:
         """Return the value of the instance's record."""
         stored, claims = self.current_instance(), self.claims.values()
         serving = [claim for claim in claims if not claim.is_draining]
-        stored.stored_holders.extend(
-            merge.list_holders({one for claim in serving or claims for one in claim.holder_ids})
-        )
+        stamps = {one: self.stamps[one] for claim in serving or claims for one in claim.holder_ids}
+        stored.stored_holders.extend(merge.list_holders(stamps))
+        latest = max(stamps.values())  # stands for the holders that do not fit
+        stored.stored_stamps.update({one: stamps.get(one, latest) for one in stored.stored_holders})
         stored.stored_is_local, stored.stored_is_checked = self.is_local, self.is_checked
+        stored.stored_first_incarnation = first_incarnation
         stored.stored_is_unattended = self.phase is Phase.RESTORED
         stored.stored_is_in_process = all(claim.is_in_process for claim in claims)
         if (timed := self.claims.get(TTL_CLAIM)) and timed.check_spec:  # no client resends this check after a restart
@@ -138,6 +148,8 @@ class LocalInstance:
         Returns whether `check` or `first_caller` has changed.
         """
         before = self.check, self.first_caller
+        for ended in self.called_at.keys() - self.holder_ids:
+            del self.called_at[ended], self.stamps[ended]
         ranked = sorted(self.claims.values(), key=lambda claim: not claim.is_draining)
         if self.instance.health == instances.DRAINING and not ranked[-1].is_draining:
             self.check, self.health = None, AWAITING_CHECK  # the results were those of a drained process

@@ -1,15 +1,9 @@
 """Merges the records that several nodes have of one instance. It knows neither the store nor the time.
 
 The workers of one server may register at different nodes, and a worker that moves is briefly at two. So a record lists
-its *holders*, the registrations for which it stands. A record is a *leftover* if other records speak for its holders:
-
-| the record | is a leftover |
-| --- | --- |
-| has holders | once all of them are in newer records |
-| has none, as in old stored data | once there is a newer record |
-| is *unattended*: its node is down, or has restarted and awaits the holders | once an attended record takes over |
-
-Of the other records, one that is not draining wins, as among the holders at one node.
+its *holders*, the registrations for which it stands, each with a *stamp*: the clock of the client's call. A record is a
+*leftover* if all its holders have called at other nodes since. Of the other records, one that is not draining wins, as
+among the holders at one node.
 
 An instance that moves keeps its health. If the new node had not heard of that health yet, its record awaits a first
 check, and hides no healthy record until then.
@@ -17,7 +11,7 @@ check, and hides no healthy record until then.
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -35,10 +29,15 @@ MAX_LISTED_HOLDERS = 64
 
 
 class NodeRecord(NamedTuple):
-    """One node's record of an instance, with the properties that the merge needs."""
+    """One node's record of an instance, with the properties that the merge needs.
+
+    Attributes:
+        stamps: by holder, without those that are fenced. Never empty.
+        is_attended: False if its node is down, or has restarted and awaits the holders.
+    """
 
     record: Record
-    holders: frozenset[int]
+    stamps: Mapping[int, int]
     is_draining: bool
     is_checked: bool
     is_attended: bool
@@ -47,8 +46,16 @@ class NodeRecord(NamedTuple):
 
     @property
     def version(self) -> tuple[int, str]:
-        """The record's place in the order of writes, which is the same at all nodes."""
-        return self.record.clock, self.record.origin.node_id
+        """The place of the record's last call in the order of calls, which is the same at all nodes."""
+        return max(self.stamps.values()), self.record.origin.node_id
+
+    def supersedes(self, other: NodeRecord, holder: int) -> bool:
+        """Whether a holder of another record has called at this record's node since."""
+        # Unnamed holders at live nodes may be different ones. And a call at a live node is still open.
+        if other.is_attended and holder != TTL_HOLDER and (holder == UNNAMED_HOLDER or not self.is_attended):
+            return False
+        own = self.stamps.get(holder, 0), self.record.origin.node_id
+        return own > (other.stamps[holder], other.record.origin.node_id)
 
 
 def identify_holder(name: str) -> int:
@@ -72,32 +79,13 @@ def merge_records(records: Collection[NodeRecord]) -> NodeRecord:
 
 
 def defers_to(one: NodeRecord, other: NodeRecord) -> bool:
-    """Whether a record awaits its first check, while an older one has passed its own.
+    """Whether a record awaits its first check, while another one has passed its own.
 
     An unverified record without a check was restored and awaits its holder, so any healthy record knows better.
     """
-    has_passed_check = other.is_checked and other.version < one.version
-    return one.is_unverified and other.is_healthy and (has_passed_check or not one.is_checked)
+    return one.is_unverified and other.is_healthy and (other.is_checked or not one.is_checked)
 
 
 def is_leftover(one: NodeRecord, records: Collection[NodeRecord]) -> bool:
     """Whether other records speak for all holders of a record. That is never true of all records."""
-    if not one.is_attended and any(other.is_attended and takes_over(other, one) for other in records):
-        return True
-    rivals = (other for other in records if other.is_attended or not one.is_attended)
-    newer = [other for other in rivals if other.version > one.version]
-    named = {holder for other in newer for holder in other.holders} - {UNNAMED_HOLDER}
-    return bool(newer) and one.holders <= named
-
-
-def takes_over(new: NodeRecord, lost: NodeRecord) -> bool:
-    """Whether a record replaces an unattended one, whose holders may have stopped or may still be failing over.
-
-    The only record that does not is that of other workers that drain, because it would hide a server that still runs.
-    """
-    return not (new.is_draining and are_others(new.holders, lost.holders))
-
-
-def are_others(new: frozenset[int], lost: frozenset[int]) -> bool:
-    """Whether holders are known to be others than those that were lost."""
-    return bool(new and lost - {UNNAMED_HOLDER}) and new.isdisjoint(lost)
+    return all(any(other.supersedes(one, holder) for other in records) for holder in one.stamps)

@@ -7,50 +7,42 @@ An instance stays registered while it has a *claim*. A call or the services file
 *timed* claims expire: `TTL_CLAIM` stands for all renewals, and `RECONNECT_CLAIM` for a call that is expected back. The
 node writes the instance's record only if the record would change, so renewals and health checks are usually local.
 
-| input | if | then |
-| --- | --- | --- |
-| `register` | | sets the holder's claim |
-| | it is not another holder's drain | ends `RECONNECT_CLAIM` |
-| | another node has a newer record of that holder | writes even an unchanged record, which becomes the newest |
-| `release`, or a claim expires | it was its holder's last | deletes the leftovers (`merge.py`) that the record hides |
-| | it was restored, and has been taken over | deletes no other record, because its own is the leftover |
-| | the node has no majority | takes no other node for down, so deletes only the records of moved holders |
-| | it has deleted a leftover at a live node | keeps a serving call's claim for `REWRITE_TIMEOUT` |
-| | no claim is left | ends the instance |
-| `await_reconnect` | the call is the only holder, or the only one that serves | adds `RECONNECT_CLAIM` |
-| `deregister` | | ends the instance, and overwrites the records of other nodes with `DEREGISTERED` |
-| | no record of a holder remains | marks that holder as deregistered |
-| `on_health` | only a timed claim is left, which has moved | writes nothing, which would make it the newest record |
-| `restore` | the instance has moved, or its address is gone | deletes the record |
-| | otherwise | restarts the TTL, or waits for the calls in the phase `RESTORED` |
-| another node writes the record | with `DEREGISTERED` | ends the instance |
-| | deleting it after the last renewal | ends the timed claims |
-| | and a claim is left | writes the record again |
-| another node marks a holder | whose claim is unique | releases that claim |
-| another node writes its own | as a newer renewal | shortens `TTL_CLAIM` to that TTL, but not below the grace period |
-| | taking over | shortens `RECONNECT_CLAIM` to `MOVE_OVERLAP` |
-| a write fails | in `register` or at another node's record | raises |
-| | otherwise | retries after `WRITE_RETRY_INTERVAL` |
+Between nodes, three rules apply:
+
+1. **Only a client's call stamps a claim** (`merge.py`). Restores, health checks and retries keep the stamp.
+2. **A node writes only its own keys.** To end claims at another node, it writes a fence (`fences.py`):
+
+   | when | the fence ends the earlier claims of |
+   | --- | --- |
+   | a holder's last claim ends here | that holder |
+   | the instance stops serving here, and the node has a majority | the holders at lost nodes, which it has replaced |
+   | a client deregisters the instance | all holders |
+
+3. **A node drops its fenced claims.** If it has heard from the holder since, through an open call or a renewal, it
+   stamps the claim again instead, unless that was deregistered.
+
+A node of the last release knows no fences. It overwrites the records of other nodes, and expects the same of them.
 """
 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
-from gossip_grpc.core.crdt.failover_grace import key_at_node
+from gossip_grpc.core.crdt.failover_grace import key_at_node, key_of_fence
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
+from gossip_grpc.core.replica.compatibility import list_outdated_members
 from gossip_grpc.errors import LimitError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import instances, merge
+from gossip_grpc.node.discovery import fences, instances, merge
 from gossip_grpc.node.discovery.deadlines import Deadlines
 from gossip_grpc.node.discovery.local_instance import (
     AWAITING_CHECK,
@@ -75,16 +67,12 @@ MAX_INSTANCES = 10_000
 RECONNECT_GRACE_PERIOD = REREGISTRATION_PERIOD
 """Seconds that clients have to register again after their node restarts from its disk, or sends them away."""
 
-MOVE_OVERLAP = 2.0
-"""Seconds for which a node still keeps an instance whose client has reconnected to another node, so that no third node
-sees the removal before the new registration."""
-
-REWRITE_TIMEOUT = 1.0
-"""Seconds for which an instance stays after this node has deleted its leftover at a live node. The client may have
-abandoned its move, and that node then writes its record again."""
+RESTAMP_TIMEOUT = 1.0
+"""Seconds for which an instance stays after this node has fenced a call at a live node. The client may have abandoned
+its move, and that node then stamps the claim again."""
 
 DEREGISTERED, DEREGISTERED_TTL = "deregistered", 600_000
-"""The value that deregisters an instance at another node, or a holder at all nodes, and its TTL in milliseconds."""
+"""The value that deregisters a holder everywhere, or a record for the last release, and its TTL in milliseconds."""
 
 UNSAVED_TICKS = 2**20
 """Clock ticks (about a second of a hybrid clock) that a node with instances skips if it cannot sync after a crash.
@@ -143,7 +131,8 @@ class Registrations:
         self._may_reuse_clocks = False  # from a crash until the first write of an instance
         # The core replicates and hides the records of instances, but cannot decode them.
         store.leases.grace.minimum_of = lambda record: failover_grace if instances.can_fail_over(store, record) else 0.0
-        store.leases.grace.takes_over = partial(instances.takes_over, store)
+        store.leases.set_fence_rule(partial(instances.has_only_fenced_claims, store), store.now)
+        store.leases.is_from_earlier_run = partial(instances.is_from_earlier_run, store)
         store.leases.on_instance_change = self._on_record_change
         store.leases.shares_network = engine.view.membership.topology.shares_network
 
@@ -189,10 +178,11 @@ class Registrations:
         store = self._store
         key = instances.key_of(claim.instance, store.origin.node_id)
         held = self.instances.get(key) or self._add_instance(key, claim.instance)
-        held.phase, held.is_yielding = Phase.HELD, False
-        held.claimed_clock = max(store.clock.time, int(store.unix_time * TICKS_PER_SECOND) * store.clock.uses_wall_time)
-        before = held.claims.copy()
-        if (awaited := before.get(RECONNECT_CLAIM)) is not None and _replaces(claim, awaited):
+        held.phase, stamp = Phase.HELD, self._read_clock(now)
+        before = held.claims.copy(), held.called_at.copy(), held.stamps.copy()
+        held.called_at |= dict.fromkeys(claim.holder_ids, stamp)
+        held.stamps = held.called_at | held.stamps
+        if (awaited := held.claims.get(RECONNECT_CLAIM)) is not None and _replaces(claim, awaited):
             del held.claims[RECONNECT_CLAIM]
         held.claims[holder] = claim
         if claim.caller and claim.is_draining:  # a client drains through a separate call
@@ -200,11 +190,13 @@ class Registrations:
                 if earlier.caller == claim.caller:
                     held.claims[other] = earlier._replace(instance=claim.instance)
         self._merge_claims(held)
+        if not self._is_repetition(held, claim):
+            held.stamps |= dict.fromkeys(claim.holder_ids, stamp)
         try:
-            self._write_instance(key, is_urgent=bool(before), is_forced=self._is_claimed_elsewhere(key, claim))
+            self._write_instance(key, is_urgent=bool(before[0]))
         except Exception:
-            held.claims = before
-            if before:
+            held.claims, held.called_at, held.stamps = before
+            if held.claims:
                 self._merge_claims(held)
             else:
                 self._end_instance(held)
@@ -213,7 +205,24 @@ class Registrations:
             self._deadlines.cancel((key, RECONNECT_CLAIM))
         if holder == TTL_CLAIM:
             self._deadlines.set((key, TTL_CLAIM), now + ttl)
+        if not claim.is_draining:
+            held.served_at = stamp
+        self._fence_replaced(held)
         return held
+
+    def _read_clock(self, now: float) -> int:
+        """Return the clock that the node's next write would have."""
+        clock = self._store.clock
+        unix_time = now + self._store.wall_offset + clock.wall_correction
+        return max(clock.time + 1, int(unix_time * TICKS_PER_SECOND) * clock.uses_wall_time)
+
+    def _is_repetition(self, held: LocalInstance, claim: InstanceClaim) -> bool:
+        """Whether a call only repeats its holder's last one at any node, and so needs neither a stamp nor a write."""
+        own = self._store.registers.get(held.key)
+        if own is None or not own.is_lease or lease_of(own).value != self._encode_record(held):
+            return False
+        others = self._find_other_records(held.key)
+        return all(one.stamps.get(holder, 0) < held.stamps[holder] for one in others for holder in claim.holder_ids)
 
     def was_deregistered(self, claim: InstanceClaim) -> bool:
         """Whether a claim is that of a registration which has ended permanently, and so must not be registered."""
@@ -230,13 +239,6 @@ class Registrations:
         self.instances[key] = LocalInstance(key, instance, health, is_local=self._driver.has_address(instance.address))
         return self.instances[key]
 
-    def _is_claimed_elsewhere(self, key: str, claim: InstanceClaim) -> bool:
-        """Whether a holder returns from another node, so that even an unchanged record must become the newest."""
-        own, records = self._find_visible_records(key)
-        return own is not None and any(
-            one.version > own.version and (not one.holders or one.holders & claim.holder_ids) for one in records
-        )
-
     def await_reconnect(self, held: LocalInstance, claim: InstanceClaim, now: float) -> None:
         """Keep an instance registered while its last holder, or the last one that serves, reconnects."""
         serving = [one for one in held.claims.values() if not one.is_draining]
@@ -250,40 +252,29 @@ class Registrations:
         """Remove a holder's claim. The remaining claims then apply; without any, the instance is deregistered."""
         if (claim := held.claims.pop(holder, None)) is None or held.is_deregistered:
             return
-        if isinstance(holder, str):
-            self._deadlines.cancel((held.key, holder))
-        with suppress(ProtocolError):  # a leftover that remains still ends with its node's grace period
-            is_serving_call = not (holder in TIMED_CLAIMS or claim.is_draining or self.was_deregistered(claim))
-            # During a move, the old node would write its record again, and later take this node's for the leftover.
-            is_moving = _has_another_call(held, claim) or (held.phase is Phase.RESTORED and held.is_yielding)
-            has_deleted = not is_moving and self._delete_leftovers(held.key)
-            if has_deleted and is_serving_call and RECONNECT_CLAIM not in held.claims:
-                self._add_timed_claim(held, RECONNECT_CLAIM, claim, now + REWRITE_TIMEOUT)
+        # A call at a live node is open, so only the end of another call casts doubt on it.
+        is_call, ended = holder not in TIMED_CLAIMS, claim.holder_ids - held.holder_ids - {merge.UNNAMED_HOLDER}
+        has_fenced_call = False
+        for other in self._find_other_records(held.key):
+            holders = ended if is_call or not other.is_attended else ended & {merge.TTL_HOLDER}
+            if self._fence_claims(other, {one: held.called_at[one] for one in holders}):
+                has_fenced_call |= other.is_attended
+        may_serve_there = is_call and has_fenced_call and not (claim.is_draining or self.was_deregistered(claim))
+        if may_serve_there and RECONNECT_CLAIM not in held.claims:
+            self._add_timed_claim(held, RECONNECT_CLAIM, claim, now + RESTAMP_TIMEOUT)
+        self._fence_replaced(held)
+        self._apply_claims(held, now)
+
+    def _apply_claims(self, held: LocalInstance, now: float) -> None:
+        """Publish an instance that has lost claims."""
+        for holder in TIMED_CLAIMS:
+            if holder not in held.claims:
+                self._deadlines.cancel((held.key, holder))
         if held.claims:
-            held.is_yielding = False
             self._merge_claims(held)
         else:
             self._end_instance(held)
         self._write_with_retry(held.key, now)
-
-    def _delete_leftovers(self, key: str) -> bool:
-        """Delete the records that this node's record hides, which would otherwise revive the instance after it.
-
-        Returns whether one of them belongs to a live node.
-        """
-        found = self._store.leases.find_instance_records(key)
-        if len(found) < 2:
-            return False
-        records = instances.describe_records(self._store, found)
-        if not self._engine.sync_state.has_majority:  # the nodes that seem down may be serving their holders
-            records = [one._replace(is_attended=True) for one in records]
-        own = next((one for one in records if one.record.slot == key), None)
-        # A record without holders is from a version that would not write it again.
-        older = [one for one in records if own is not None and one.holders and one.version < own.version]
-        leftovers = [one.record for one in older if merge.is_leftover(one, records)]
-        for record in leftovers:
-            self._driver.apply_write(partial(self._engine.writes.delete, record.slot, is_urgent=True))
-        return any(record.origin.node_id not in self._store.leases.down for record in leftovers)
 
     def deregister(self, key: str, node_id: str | None, now: float) -> list[Record]:
         """Deregister an instance at one node, or at all if `node_id` is None, and return the writes.
@@ -293,21 +284,60 @@ class Registrations:
         """
         records = self._find_stored_records(key)
         ended = [one for one in records if node_id in (None, one.record.origin.node_id)]
-        holders = {holder for one in ended for holder in one.holders}
-        # A record without holders is old stored data. It has nobody to tell, and nobody writes it again.
-        written = [self._write_mark(one.record.slot) for one in ended if one.record.slot != key and one.holders]
-        if node_id in (None, self._store.origin.node_id) and (held := self.instances.get(key)) is not None:
-            holders.update(*(claim.holder_ids for claim in held.claims.values()))
+        holders = {holder for one in ended for holder in one.stamps}
+        fence = discovery_pb2.StoredFence(deregistered=self._read_clock(now))
+        written = [self._write_fence(one, fence) for one in ended if one.record.slot != key]
+        held = self.instances.get(key) if node_id in (None, self._store.origin.node_id) else None
+        if held is not None:
+            holders |= held.holder_ids
             self._end_instance(held)
+        # Other nodes may still list a record of this node's previous generation.
+        if held is not None or len(written) < len(ended):
             self._write_with_retry(key, now)
             if (removed := self._store.get(Kind.REGISTER, key)) is not None:
                 written.append(removed)
         # The end of its call may never reach a holder, which then reconnects to any node.
-        holders.difference_update(*(one.holders for one in records if one not in ended))
+        holders.difference_update(*(one.stamps for one in records if one not in ended))
         with suppress(ProtocolError):  # a node that cannot write can still end its own calls
             for holder in sorted(holders - {merge.UNNAMED_HOLDER, merge.TTL_HOLDER}):
                 self._write_mark(instances.key_of_holder(key, holder))
         return written
+
+    # Fences
+
+    def _fence_replaced(self, held: LocalInstance) -> None:
+        """Once an instance no longer serves here, keep the records of lost nodes from serving in its place."""
+        if not held.served_at or not all(claim.is_draining for claim in held.claims.values()):
+            return
+        stamp, held.served_at = held.served_at, 0
+        if self._engine.sync_state.has_majority:  # otherwise the nodes that seem down may be serving their holders
+            for other in self._find_other_records(held.key):
+                if not other.is_attended:
+                    self._fence_claims(other, dict.fromkeys(other.stamps, stamp))
+
+    def _fence_claims(self, other: merge.NodeRecord, stamps: dict[int, int]) -> bool:
+        """End the claims of these holders up to these stamps, and return whether another node's record has any."""
+        due = {holder: stamp for holder, stamp in stamps.items() if other.stamps.get(holder, math.inf) <= stamp}
+        if due:
+            with suppress(ProtocolError):  # a claim that remains still ends with its own call or timer
+                self._write_fence(other, discovery_pb2.StoredFence(holders=due))
+        return bool(due)
+
+    def _write_fence(self, other: merge.NodeRecord, fence: discovery_pb2.StoredFence) -> Record:
+        store, writes, key = self._store, self._engine.writes, other.record.slot
+        value = fences.extend_fence(store, key, fence, instances.read_stamps(other.record))
+        self._witness_stamps([fence.deregistered, *fence.holders.values()])
+        put = partial(writes.put, key_of_fence(key, store.origin.node_id), value, ttl=fences.FENCE_TTL, is_urgent=True)
+        written = self._driver.apply_write(put)
+        if store.leases.is_fenced(other.record) and list_outdated_members(store.members()):
+            if fence.deregistered:
+                return self._write_mark(key)
+            self._driver.apply_write(partial(writes.delete, key, is_urgent=True))
+        return written
+
+    def _witness_stamps(self, stamps: Iterable[int]) -> None:
+        """Keep the next write's clock from being below these stamps, so that a call that follows it has a later one."""
+        self._store.clock.witness(max(stamps) - 1)
 
     def _write_mark(self, key: str) -> Record:
         put = partial(self._engine.writes.put, key, DEREGISTERED, ttl=DEREGISTERED_TTL, is_urgent=True)
@@ -318,10 +348,7 @@ class Registrations:
     def on_health(self, held: LocalInstance, health: Health, now: float) -> None:
         """Publish a new verdict of an instance's check."""
         held.health = health
-        own, records = self._find_visible_records(held.key)
-        is_leftover = held.is_yielding and own is not None and merge.is_leftover(own, records)
-        if not is_leftover or len(held.claims) > 1:  # a write would make the leftover the newest record
-            self._write_with_retry(held.key, now)
+        self._write_with_retry(held.key, now)
 
     def on_address_lost(self, address: str, now: float) -> None:
         """Deregister the instances at an address that this machine has lost, so that their clients register again."""
@@ -359,8 +386,7 @@ class Registrations:
 
     def _restore_instance(self, record: Record, former: FormerRun | None, now: float) -> None:
         key, instance = record.slot, instances.instance_of(self._store, record)
-        # If its holders have moved to another node, a write here would be newer and hide that registration.
-        if instance is None or self._has_moved(record):
+        if instance is None or self._is_superseded(record):
             self._write_with_retry(key, now)
             return
         stored, is_local = instances.stored_instance(record), self._driver.has_address(instance.address)
@@ -377,22 +403,19 @@ class Registrations:
         definition = _without_derived_fields(instance, stored.zone)
         held = self.instances[key] = LocalInstance(key, definition, health, is_local=is_local)
         held.is_checked, held.phase = is_checked, Phase.HELD if ttl else Phase.RESTORED
-        holder_ids = frozenset([merge.TTL_HOLDER] if ttl else stored.stored_holders or [merge.UNNAMED_HOLDER])
+        held.stamps, held.called_at = dict(stamps := instances.read_stamps(record)), dict(stamps)
         check = None if asked is None else self._driver.plan_check(asked, instance)
-        claim = InstanceClaim(definition, check, asked, "", holder_ids, stored.stored_is_in_process)
+        claim = InstanceClaim(definition, check, asked, "", frozenset(stamps), stored.stored_is_in_process)
         self._add_timed_claim(held, TTL_CLAIM if ttl else RECONNECT_CLAIM, claim, now + seconds)
         if check is not None:
             self._merge_claims(held)
-        if former is not None:
-            self._write_with_retry(key, now)
+        self._follow_other_nodes(held, now)
 
-    def _has_moved(self, restored: Record) -> bool:
-        """Whether the holders of a record from the previous run have registered the instance at another node."""
-        (own,) = instances.describe_records(self._store, [restored])
-        _, records = self._find_visible_records(restored.slot)
-        others = [one for one in records if one.record.slot != restored.slot]
-        has_ttl = instances.stored_instance(restored).HasField("ttl")
-        return merge.is_leftover(own._replace(is_attended=has_ttl), others)
+    def _is_superseded(self, restored: Record) -> bool:
+        """Whether all holders in a record of the previous run are fenced, or have called at other nodes since."""
+        others = self._find_other_records(restored.slot)
+        own = instances.describe_records(self._store, [restored])
+        return all(merge.is_leftover(one._replace(is_attended=True), others) for one in own)
 
     # Inputs from other nodes
 
@@ -403,48 +426,54 @@ class Registrations:
             self._driver.request_tick()
 
     def _follow_other_nodes(self, held: LocalInstance, now: float) -> None:
-        if not held.is_deregistered:
-            self._follow_removal(held, now)
-        for holder in [holder for holder, claim in held.claims.items() if self.was_deregistered(claim)]:
-            self.release(held, holder, now)
+        if held.is_deregistered:
+            return
+        count = len(held.claims)
+        self._follow_overwrite(held)
+        self._follow_fences(held, now)
+        if len(held.claims) < count:
             self._changed[held] = None
-        if not held.is_deregistered:
-            self._yield_moved_claims(held, now)
+            self._apply_claims(held, now)
+        else:
+            self._write_with_retry(held.key, now)
+        self._shorten_ttl(held, now)
 
-    def _follow_removal(self, held: LocalInstance, now: float) -> None:
-        """Act on another node's write to this node's record."""
+    def _follow_fences(self, held: LocalInstance, now: float) -> None:
+        """Drop each fenced claim, or stamp it again."""
+        fence, clock = fences.read_fence(self._store, held.key), self._read_clock(now)
+        for holder, claim in list(held.claims.items()):
+            remaining = set()
+            for one in () if self.was_deregistered(claim) else claim.holder_ids:
+                heard_at = held.called_at[one] if holder in TIMED_CLAIMS else clock
+                limit = fence.holders.get(one, 0)
+                # A renewal that was not written cannot be ordered against a deregistration, because clocks differ.
+                if heard_at > limit and min(held.stamps[one], held.called_at[one]) > fence.deregistered:
+                    remaining.add(one)
+                    held.stamps[one] = heard_at if held.stamps[one] <= limit else held.stamps[one]
+            if not remaining:
+                del held.claims[holder]
+            elif remaining != claim.holder_ids:
+                held.claims[holder] = claim._replace(holder_ids=frozenset(remaining))
+
+    def _follow_overwrite(self, held: LocalInstance) -> None:
+        """End the claims that another node has ended by writing this node's record, as the last release does."""
         stored = self._store.get(Kind.REGISTER, held.key)
-        if stored is None:  # the write was purged during a partition, and a full sync has dropped the record
-            if any(holder not in TIMED_CLAIMS for holder in held.claims):
-                self._write_with_retry(held.key, now)
+        if stored is None or stored.origin.node_id == self._store.origin.node_id:
             return
-        if stored.origin.node_id == self._store.origin.node_id:
-            return
-        if _is_mark(stored):
-            self._end_instance(held)
-        elif held.claimed_clock < stored.clock:  # a later renewal was not replicated, so the other node cannot know it
-            for holder in TIMED_CLAIMS:
-                self.release(held, holder, now)
-        self._write_with_retry(held.key, now)
+        for holder, claim in list(held.claims.items()):
+            is_earlier = holder in TIMED_CLAIMS and all(held.called_at[one] < stored.clock for one in claim.holder_ids)
+            if is_earlier or _is_mark(stored):
+                del held.claims[holder]
 
-    def _yield_moved_claims(self, held: LocalInstance, now: float) -> None:
-        """Shorten the timed claims if another node has taken them over."""
-        own, records = self._find_visible_records(held.key)
-        if own is None:
+    def _shorten_ttl(self, held: LocalInstance, now: float) -> None:
+        """Let a TTL last as long as a later one elsewhere, because a client may renew at two nodes for redundancy."""
+        if TTL_CLAIM not in held.claims:
             return
-        is_restored = held.phase is Phase.RESTORED
-        others = [one for one in records if one.is_attended and (is_restored or one.version > own.version)]
-        moved: dict[str, float] = {}
-        if renewed := [one.record for one in others if merge.TTL_HOLDER in one.holders]:
-            # The claim lasts as long as the newer one, because a client may renew at two nodes for redundancy.
-            ttls = (instances.stored_instance(record).ttl.ToTimedelta().total_seconds() for record in renewed)
-            moved[TTL_CLAIM] = max(RECONNECT_GRACE_PERIOD, *ttls)
-        if any(merge.takes_over(one, own) for one in others):
-            moved[RECONNECT_CLAIM] = MOVE_OVERLAP
-        for holder, seconds in moved.items():
-            if holder in held.claims:
-                held.is_yielding, name = True, (held.key, holder)
-                self._deadlines.set(name, min(self._deadlines.time_of(name), now + seconds))
+        name, renewed_at = (held.key, TTL_CLAIM), held.called_at.get(merge.TTL_HOLDER, 0)
+        for other in self._find_other_records(held.key):
+            if other.is_attended and other.stamps.get(merge.TTL_HOLDER, 0) > renewed_at:
+                ttl = instances.stored_instance(other.record).ttl.ToTimedelta().total_seconds()
+                self._deadlines.set(name, min(self._deadlines.time_of(name), now + max(RECONNECT_GRACE_PERIOD, ttl)))
 
     # State and records
 
@@ -464,14 +493,17 @@ class Registrations:
         held.phase, held.check = phase, None
         self._changed[held] = None
 
-    def _find_visible_records(self, key: str) -> tuple[merge.NodeRecord | None, list[merge.NodeRecord]]:
-        """Return this node's visible record of an instance, and those of all nodes."""
-        records = instances.find_visible_records(self._store, key)
-        return next((one for one in records if one.record.slot == key), None), records
+    def _find_other_records(self, key: str) -> list[merge.NodeRecord]:
+        """Return the records of an instance at all other nodes, including those that are down."""
+        found = self._store.leases.find_instance_records(key)
+        return instances.describe_records(self._store, [record for record in found if record.slot != key])
 
     def _find_stored_records(self, key: str) -> list[merge.NodeRecord]:
         """Return the records of an instance at all nodes, including those that are down."""
         return instances.describe_records(self._store, self._store.leases.find_instance_records(key))
+
+    def _encode_record(self, held: LocalInstance) -> bytes:
+        return held.encode_record(instances.first_incarnation_of(self._store, self._store.origin.node_id))
 
     def _write_with_retry(self, key: str, now: float) -> None:
         """Write an instance's state, and schedule a retry on failure. Never raises."""
@@ -483,7 +515,7 @@ class Registrations:
                 self._driver.report_failure(error, key)
             self._deadlines.set((key, _WRITE_RETRY), now + WRITE_RETRY_INTERVAL)
 
-    def _write_instance(self, key: str, *, is_urgent: bool = True, is_forced: bool = False) -> None:
+    def _write_instance(self, key: str, *, is_urgent: bool = True) -> None:
         """Write or delete an instance's record, unless the store already matches.
 
         Every write but that of a new instance is urgent, so a failing disk rejects only new instances.
@@ -494,15 +526,15 @@ class Registrations:
         if self._may_reuse_clocks and not self._engine.sync_state.has_synced:
             store.clock.witness(store.clock.time + UNSAVED_TICKS)
         self._may_reuse_clocks = False
-        held, record = self.instances.get(key), store.registers.get(key)
+        held, record = self.instances.get(key), store.get(Kind.REGISTER, key)
+        stored = None if record is None or not record.is_lease or record.is_released else lease_of(record).value
         if held is None:
-            if record is not None or key in store.leases.dropped:
+            if stored is not None or key in store.leases.dropped:
                 self._driver.apply_write(partial(writes.delete, key, is_urgent=is_urgent))
             return
-        value = held.encode_record()
         # A record of an earlier generation disappears with that generation, so it must be rewritten.
-        is_own = record is not None and record.is_lease and record.origin == store.origin
-        if is_forced or record is None or not is_own or lease_of(record).value != value:
+        if (value := self._encode_record(held)) != stored or record is None or record.origin != store.origin:
+            self._witness_stamps(held.stamps.values())
             self._driver.apply_write(partial(writes.put, key, value, node_bound=True, is_urgent=is_urgent))
             self._changed[held] = None
 
@@ -512,14 +544,9 @@ def _is_mark(record: Record) -> bool:
 
 
 def _replaces(claim: InstanceClaim, awaited: InstanceClaim) -> bool:
-    """Whether a claim ends the wait for a call, by the rule that also holds between nodes."""
-    return awaited.is_draining or not (claim.is_draining and merge.are_others(claim.holder_ids, awaited.holder_ids))
-
-
-def _has_another_call(held: LocalInstance, ended: InstanceClaim) -> bool:
-    """Whether the holder of a claim that has ended is known to have another open call at this node."""
-    calls = (claim for holder, claim in held.claims.items() if holder not in TIMED_CLAIMS)
-    return merge.UNNAMED_HOLDER not in ended.holder_ids and any(one.holder_ids == ended.holder_ids for one in calls)
+    """Whether a claim ends the wait for a call. Another holder's drain does not, since the awaited one may serve."""
+    is_other = bool(awaited.holder_ids - {merge.UNNAMED_HOLDER}) and claim.holder_ids.isdisjoint(awaited.holder_ids)
+    return awaited.is_draining or not (claim.is_draining and is_other)
 
 
 def _without_derived_fields(instance: discovery_pb2.Instance, stated_zone: str) -> discovery_pb2.Instance:

@@ -37,7 +37,7 @@ def _find_unreachable(
         node_id, name = record.origin.node_id, instances.name_of(record.slot)
         site, info = sites.site_of(node_id), membership.member_info(node_id)
         is_lost = info is not None and info.record.origin == record.origin and info.status is not MemberState.LEFT
-        if not is_lost or site in sites.connected:
+        if not is_lost or site in sites.connected or store.leases.is_fenced(record):
             continue
         has_moved = not instances.is_foreign(store, record) and instances.find_by_name(store, name) is not None
         if not has_moved and (instance := instances.instance_of(store, record)) is not None:

@@ -474,7 +474,7 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
         fields = content._asdict()
         bridges = fields.pop("bridges")  # not in `facts`: older versions fail on unknown keys there
         first = _STANDALONE * fields.pop("is_standalone") | _RETIRED * fields.pop("is_retired") or None  # nor these
-        prefixes = fields.pop("conditional_prefixes")
+        prefixes, epoch = fields.pop("conditional_prefixes"), fields.pop("first_incarnation")
         second = json.dumps(prefixes).encode() if prefixes else None
         key, value, facts = slot, json.dumps(bridges) if bridges else None, json.dumps(fields)
     else:
@@ -545,6 +545,7 @@ def decode_row(columns: Row, offsets: ClockOffsets, origin: Callable[[int], Orig
             is_standalone=bool((first or 0) & _STANDALONE),
             is_retired=bool((first or 0) & _RETIRED),
             conditional_prefixes=tuple(json.loads(second or "[]")),
+            first_incarnation=unpack(epoch or 0),
         )
     else:
         slot = (key, value)

@@ -629,6 +629,7 @@ def _write_member(record: Record, _: _Index) -> _Written:
         "is_standalone": member.is_standalone,
         "conditional_prefixes": member.conditional_prefixes,
         "is_retired": member.is_retired,
+        "first_incarnation": member.first_incarnation,
     }
     tags = sum(_size_of(key) + _size_of(value) + 8 for key, value in member.tags.items())
     return (
@@ -660,6 +661,7 @@ def _read_member(message: Any, origin: Origin, _: list[Origin]) -> _Read:
         message.is_standalone,
         tuple(message.conditional_prefixes),
         message.is_retired,
+        message.first_incarnation,
     )
 
 

@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import itertools
 import math
 
 import pytest
 
 from gossip_grpc.core.crdt import leases as module
-from gossip_grpc.core.crdt.failover_grace import FAILOVER_GRACE
+from gossip_grpc.core.crdt.failover_grace import FAILOVER_GRACE, key_of_fence
 from gossip_grpc.core.crdt.leases import is_over, lease_of
 from gossip_grpc.core.model.changes import RegisterUpdate, UpdateCause
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Record
@@ -380,17 +381,29 @@ def test_only_an_instance_on_another_machine_gets_the_long_grace_period():
     assert visible_at(store, 31.0) == []
 
 
-@pytest.mark.parametrize("moves_first", [False, True])
-def test_an_instance_that_has_moved_and_then_stops_does_not_return_from_its_lost_node(moves_first):
-    store = store_with_instances()
+@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
+def test_a_fence_hides_an_instance_even_in_its_grace_period(order):
+    store = store_of(A, B, C)
+    store.merge([lease("\0other/b", "v", B, 3, node_bound=True)], 0.0)
+    store.leases.set_down("b", 0.0, down=True, lately=True)
     steps = [
-        lambda: store.leases.set_down("b", 0.0, down=True, lately=True),
-        lambda: store.merge([lease("\0remote/c", "v", C, 9, node_bound=True)], 0.0),
+        lambda: store.merge([lease("\0web/b", "v", B, 2, node_bound=True)], 0.0),
+        lambda: store.merge([lease(key_of_fence("\0web/b", "c"), "v", C, 2, node_bound=True)], 0.0),
+        lambda: store.leases.set_fence_rule(lambda record: bool(store.leases.find_fences(record.slot)), 0.0),
     ]
-    for step in reversed(steps) if moves_first else steps:
-        step()
-    assert visible_at(store, 0.0) == ["local/b", "remote/c"]
-    assert visible_at(store, 60.0) == ["remote/c"]
+    for index in order:
+        steps[index]()
+    assert [key for key in visible_at(store, 0.5) if not key.startswith("fence")] == ["other/b"]
+
+
+def test_the_index_of_fences_shrinks_with_them():
+    store = store_of(A, B, C)
+    keys = [key_of_fence("\0web/b", writer) for writer in "bc"]
+    store.merge([lease(key, "v", origin, 2, node_bound=True) for key, origin in zip(keys, (B, C), strict=True)], 0.0)
+    for key in keys:
+        assert store.leases.has_fence("\0web/b")
+        store.write(Kind.REGISTER, key, None, 0.0)
+    assert not store.leases.has_fence("\0web/b")
 
 
 def test_a_node_in_a_crash_loop_does_not_prolong_the_grace_period():

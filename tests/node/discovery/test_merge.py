@@ -3,7 +3,6 @@
 import asyncio
 import itertools
 from contextlib import AsyncExitStack, aclosing
-from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -13,7 +12,7 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import instances, merge, registrations
+from gossip_grpc.node.discovery import fences, instances, merge, registrations
 from tests.core.crdt.test_leases import A, B, C, lease, store_of
 from tests.support.callers import Caller
 from tests.support.nodes import agree, blocking_cluster, cluster, config, read_into, servicers, until, wait_until
@@ -44,7 +43,7 @@ async def hold(node, holder, *, is_holder_unique=False, **fields):
 
 
 def test_every_combination_of_records_has_a_winner_that_does_not_depend_on_their_order():
-    holders = [frozenset(each) for each in ((), (merge.UNNAMED_HOLDER,), (5,), (5, 6))]
+    holders = [{merge.UNNAMED_HOLDER: 1}, {merge.TTL_HOLDER: 2}, {5: 1}, {5: 2, 6: 1}, {5: 1, 6: 2}]
     kinds = list(itertools.product(holders, (False, True), (False,), (False, True)))
     for chosen in itertools.product(kinds, repeat=3):
         records = [
@@ -57,7 +56,6 @@ def test_every_combination_of_records_has_a_winner_that_does_not_depend_on_their
 @pytest.mark.parametrize("has_left", [False, True])
 def test_a_moved_instance_stays_healthy_until_the_first_check_at_a_node_that_had_not_heard_of_it(has_left):
     store = store_of(A, B, C)
-    store.leases.grace.takes_over = partial(instances.takes_over, store)
 
     def write(origin, sequence, **health):
         stored = discovery_pb2.Instance(
@@ -139,14 +137,26 @@ async def test_an_instance_that_is_renewed_at_two_nodes_outlives_the_second(monk
         assert (len(a.registry), listed(a)) == (1, "healthy")
 
 
-async def test_deregistering_spares_an_open_registration_at_a_node_of_0_6(monkeypatch):
-    async with cluster(2) as (a, old):
-        monkeypatch.setattr(merge, "list_holders", lambda _: [])
-        async with aclosing(await hold(old, "worker")):
-            await agree(a, old)
-            assert not await a.deregister("web", 80, address=REMOTE)
-            assert (await a.deregister("web", 80, address=REMOTE, scope="all")).listed_at == ("n1",)
-            assert listed(a, old) == "healthy"
+async def test_a_fence_lists_only_the_holders_of_its_record(monkeypatch):
+    async with cluster(2) as (a, b):
+        monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)  # as if it hung
+        for worker in range(5):
+            async with aclosing(await hold(a, f"worker {worker}")):
+                await agree(a, b)
+                await (await hold(b, f"worker {worker}", draining=True)).aclose()
+        key = instances.key_of(discovery_pb2.Instance(service="web", address=REMOTE, port=80), "n0")
+        assert len(b.engine.store.leases.find_fences(key)) == 1
+        assert list(fences.read_fence(b.engine.store, key).holders) == [merge.identify_holder("worker 4")]
+
+
+async def test_deregistering_writes_no_key_of_another_node(monkeypatch):
+    async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
+        monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)
+        await agree(a, b)
+        assert await b.deregister("web", 80, address=REMOTE)
+        await agree(a, b)
+        assert listed(a, b) == "gone"
+        assert len(a.engine.store.leases.bound_to(a.engine.store.origin, 0.0)) == 1
 
 
 async def test_deregistering_at_any_node_ends_the_registrations_at_all():

@@ -38,8 +38,10 @@ CASES = {
         "1 hold n1 web w1; 2 release n1 web w1 sent-away; 3 hold n1 web w1; 4 release n1 web w1", "1 n1; 4 gone", 13
     ),
     # Moves
-    "its arrival at another node ends that wait after 2 s": Case(
-        "1 hold n1 web w1; 2 release n1 web w1 sent-away; 3 hold n2 web w1", "1 n1; 3 n2", 6, "n2"
+    "its end at another node ends that wait too": Case(
+        "1 hold n1 web w1; 2 release n1 web w1 sent-away; 3 hold n2 web w1; 4 release n2 web w1",
+        "1 n1; 3 n2; 5 gone",
+        6,
     ),
     "an instance drains when all its workers do": Case(
         "1 hold n1 web w1; 2 hold n2 web w2 draining; 3 release n1 web w1", "1 n1; 3 n2 draining", 4, "n2"
@@ -61,7 +63,7 @@ CASES = {
         7,
         "n2",
     ),
-    "the last call of a holder deletes the leftover": Case(
+    "the last call of a holder fences the leftover": Case(
         "1 hold n1 web w1; 2 pause n1; 2 hold n2 web w1trial; 2 hold n2 web w1; 3 release n2 web w1trial; "
         "3 release n2 web w1",
         "1 n1; 2 n2; 4 gone",
@@ -75,16 +77,19 @@ CASES = {
         "1 renew n1 web 1h; 2 renew n2 web 12s; 9 renew n2 web 12s", "1 n1; 2 n2", 15, "n2"
     ),
     # Partitions
-    "a renewal survives an earlier delete by another node": Case(
+    "a renewal survives an earlier fence of another node": Case(
         "1 renew n1 web 1h; 2 cut n1 | n2 n3; 2 renew n2 web 1s; 3.5 renew n1 web 1h; 4 heal",
         "1 n1; 2 n2; 3 gone; * n1",
         10,
         "n1",
     ),
-    "a renewal does not survive a later delete": Case(
-        "1 renew n1 web 1h; 2 cut n1 | n2 n3; 2 renew n2 web 1s; 2.5 renew n1 web 1h; 4 heal", "1 n1; 2 n2; 3 gone", 10
+    "and the later expiry of an earlier renewal": Case(
+        "1 renew n1 web 1h; 2 cut n1 | n2 n3; 2 renew n2 web 1s; 2.5 renew n1 web 1h; 4 heal",
+        "1 n1; 2 n2; 3 gone; * n1",
+        10,
+        "n1",
     ),
-    "a majority deletes the record of a node that is down": Case(
+    "a majority fences the record of a node that is down": Case(
         "1 renew n1 web 1h; 2 cut n1 | n2 n3; 15 hold n2 web w1; 16 release n2 web w1; 17 heal",
         "1 n1; 15 n2; 16 gone",
         30,
@@ -156,11 +161,22 @@ CASES = {
         "1 hold n1 web w1; 2 crash n1 disk; 3 restart n1", "1 n1; 33 gone", 34
     ),
     "a restored instance yields to a call at another node": Case(
-        "1 hold n1 web w1; 2 crash n1 disk; 3 restart n1; 5 hold n2 web w2", "1 n1; 5 n2", 8, "n2"
+        "1 hold n1 web w1; 2 crash n1 disk; 3 restart n1; 5 hold n2 web w2; 7 release n2 web w2",
+        "1 n1; 5 n2; 7 gone",
+        8,
+    ),
+    "and does not serve while that call drains": Case(
+        "2 renew n1 web 60s; 4 leave n1 disk; 6 hold n2 web r1; 8 hold n2 web r1 draining; 10 restart n1",
+        "2 n1; 6 n2; 8 n2 draining",
+        14,
+        "n2",
+    ),
+    "a restart without a disk does not hide the node's record from a deregistration": Case(
+        "1 hold n1 web w1; 2 crash n1; 3 restart n1; 6 deregister n1 web", "1 n1; 6 gone", 8
     ),
     "a record that was restored after the move leaves the other node's grace period alone": Case(
         "1 hold n1 web w1; 2 crash n1 disk; 2.5 cut n1 n3 | n2; 3 hold n2 web w1; 3.1 restart n1; 4 heal; 6 leave n2",
-        "1 n1; * n2; 6 n1; * n2; 36 gone",
+        "1 n1; * n2; 36 gone",
         38,
     ),
     "an instance that has moved is not restored": Case(

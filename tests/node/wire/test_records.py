@@ -59,6 +59,7 @@ contents = st.builds(
     texts,
     st.booleans(),
     st.floats(0.0, MAX_UNIX_SECONDS),
+    first_incarnation=st.integers(0, UINT64),
 )
 said = st.builds(
     Accusation,

@@ -231,8 +231,13 @@ type Instance struct {
 	StoredIsUnattended bool `protobuf:"varint,33,opt,name=stored_is_unattended,json=storedIsUnattended,proto3" json:"stored_is_unattended,omitempty"`
 	// Only in stored records: all holders are part of the node's process, so none can fail over to another node.
 	StoredIsInProcess bool `protobuf:"varint,34,opt,name=stored_is_in_process,json=storedIsInProcess,proto3" json:"stored_is_in_process,omitempty"`
-	unknownFields     protoimpl.UnknownFields
-	sizeCache         protoimpl.SizeCache
+	// Only in stored records: for each of `stored_holders`, the clock of the client's call that made its claim. Default:
+	// the clock of the record.
+	StoredStamps map[uint64]uint64 `protobuf:"bytes,35,rep,name=stored_stamps,json=storedStamps,proto3" json:"stored_stamps,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
+	// Only in stored records: the `first_incarnation` of the node's process that wrote the record.
+	StoredFirstIncarnation uint64 `protobuf:"varint,36,opt,name=stored_first_incarnation,json=storedFirstIncarnation,proto3" json:"stored_first_incarnation,omitempty"`
+	unknownFields          protoimpl.UnknownFields
+	sizeCache              protoimpl.SizeCache
 }
 
 func (x *Instance) Reset() {
@@ -377,6 +382,75 @@ func (x *Instance) GetStoredIsInProcess() bool {
 	return false
 }
 
+func (x *Instance) GetStoredStamps() map[uint64]uint64 {
+	if x != nil {
+		return x.StoredStamps
+	}
+	return nil
+}
+
+func (x *Instance) GetStoredFirstIncarnation() uint64 {
+	if x != nil {
+		return x.StoredFirstIncarnation
+	}
+	return 0
+}
+
+// Only in stored records: ends claims in another node's record of an instance.
+type StoredFence struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// By holder, the stamp up to which its claims are over, because it has ended or was replaced at the fence's node.
+	Holders map[uint64]uint64 `protobuf:"bytes,1,rep,name=holders,proto3" json:"holders,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
+	// The stamp up to which the claims of all holders are over, because a client has deregistered the instance.
+	Deregistered  uint64 `protobuf:"fixed64,2,opt,name=deregistered,proto3" json:"deregistered,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredFence) Reset() {
+	*x = StoredFence{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredFence) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredFence) ProtoMessage() {}
+
+func (x *StoredFence) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredFence.ProtoReflect.Descriptor instead.
+func (*StoredFence) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *StoredFence) GetHolders() map[uint64]uint64 {
+	if x != nil {
+		return x.Holders
+	}
+	return nil
+}
+
+func (x *StoredFence) GetDeregistered() uint64 {
+	if x != nil {
+		return x.Deregistered
+	}
+	return 0
+}
+
 // A health check that a node runs against an instance.
 type Check struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -401,7 +475,7 @@ type Check struct {
 
 func (x *Check) Reset() {
 	*x = Check{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -413,7 +487,7 @@ func (x *Check) String() string {
 func (*Check) ProtoMessage() {}
 
 func (x *Check) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -426,7 +500,7 @@ func (x *Check) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Check.ProtoReflect.Descriptor instead.
 func (*Check) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *Check) GetTarget() string {
@@ -495,7 +569,7 @@ type Registration struct {
 
 func (x *Registration) Reset() {
 	*x = Registration{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -507,7 +581,7 @@ func (x *Registration) String() string {
 func (*Registration) ProtoMessage() {}
 
 func (x *Registration) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -520,7 +594,7 @@ func (x *Registration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Registration.ProtoReflect.Descriptor instead.
 func (*Registration) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Registration) GetService() string {
@@ -599,7 +673,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -611,7 +685,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -624,7 +698,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Route) GetSources() []string {
@@ -658,7 +732,7 @@ type DiscoveryServiceHoldRequest struct {
 
 func (x *DiscoveryServiceHoldRequest) Reset() {
 	*x = DiscoveryServiceHoldRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -670,7 +744,7 @@ func (x *DiscoveryServiceHoldRequest) String() string {
 func (*DiscoveryServiceHoldRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -683,7 +757,7 @@ func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *DiscoveryServiceHoldRequest) GetRegistration() *Registration {
@@ -725,7 +799,7 @@ type DiscoveryServiceHoldResponse struct {
 
 func (x *DiscoveryServiceHoldResponse) Reset() {
 	*x = DiscoveryServiceHoldResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -737,7 +811,7 @@ func (x *DiscoveryServiceHoldResponse) String() string {
 func (*DiscoveryServiceHoldResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -750,7 +824,7 @@ func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *DiscoveryServiceHoldResponse) GetInstance() *Instance {
@@ -796,7 +870,7 @@ type DiscoveryServiceRegisterRequest struct {
 
 func (x *DiscoveryServiceRegisterRequest) Reset() {
 	*x = DiscoveryServiceRegisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -808,7 +882,7 @@ func (x *DiscoveryServiceRegisterRequest) String() string {
 func (*DiscoveryServiceRegisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -821,7 +895,7 @@ func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DiscoveryServiceRegisterRequest) GetRegistration() *Registration {
@@ -858,7 +932,7 @@ type DiscoveryServiceRegisterResponse struct {
 
 func (x *DiscoveryServiceRegisterResponse) Reset() {
 	*x = DiscoveryServiceRegisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -870,7 +944,7 @@ func (x *DiscoveryServiceRegisterResponse) String() string {
 func (*DiscoveryServiceRegisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -883,7 +957,7 @@ func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DiscoveryServiceRegisterResponse) GetInstance() *Instance {
@@ -917,7 +991,7 @@ type DiscoveryServiceDeregisterRequest struct {
 
 func (x *DiscoveryServiceDeregisterRequest) Reset() {
 	*x = DiscoveryServiceDeregisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -929,7 +1003,7 @@ func (x *DiscoveryServiceDeregisterRequest) String() string {
 func (*DiscoveryServiceDeregisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -942,7 +1016,7 @@ func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use DiscoveryServiceDeregisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DiscoveryServiceDeregisterRequest) GetService() string {
@@ -988,7 +1062,7 @@ type DiscoveryServiceDeregisterResponse struct {
 
 func (x *DiscoveryServiceDeregisterResponse) Reset() {
 	*x = DiscoveryServiceDeregisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1000,7 +1074,7 @@ func (x *DiscoveryServiceDeregisterResponse) String() string {
 func (*DiscoveryServiceDeregisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1013,7 +1087,7 @@ func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use DiscoveryServiceDeregisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DiscoveryServiceDeregisterResponse) GetFound() bool {
@@ -1059,7 +1133,7 @@ type DiscoveryServiceDeregisterScopedRequest struct {
 
 func (x *DiscoveryServiceDeregisterScopedRequest) Reset() {
 	*x = DiscoveryServiceDeregisterScopedRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1071,7 +1145,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) String() string {
 func (*DiscoveryServiceDeregisterScopedRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1084,7 +1158,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DiscoveryServiceDeregisterScopedRequest) GetService() string {
@@ -1146,7 +1220,7 @@ type DiscoveryServiceDeregisterScopedResponse struct {
 
 func (x *DiscoveryServiceDeregisterScopedResponse) Reset() {
 	*x = DiscoveryServiceDeregisterScopedResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1158,7 +1232,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) String() string {
 func (*DiscoveryServiceDeregisterScopedResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1171,7 +1245,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DiscoveryServiceDeregisterScopedResponse) GetFound() bool {
@@ -1214,7 +1288,7 @@ type DiscoveryServiceResolveRequest struct {
 
 func (x *DiscoveryServiceResolveRequest) Reset() {
 	*x = DiscoveryServiceResolveRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1226,7 +1300,7 @@ func (x *DiscoveryServiceResolveRequest) String() string {
 func (*DiscoveryServiceResolveRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1239,7 +1313,7 @@ func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DiscoveryServiceResolveRequest) GetService() string {
@@ -1292,7 +1366,7 @@ type DiscoveryServiceResolveResponse struct {
 
 func (x *DiscoveryServiceResolveResponse) Reset() {
 	*x = DiscoveryServiceResolveResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1304,7 +1378,7 @@ func (x *DiscoveryServiceResolveResponse) String() string {
 func (*DiscoveryServiceResolveResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1317,7 +1391,7 @@ func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DiscoveryServiceResolveResponse) GetInstances() []*Instance {
@@ -1367,7 +1441,7 @@ type DiscoveryServiceWatchRequest struct {
 
 func (x *DiscoveryServiceWatchRequest) Reset() {
 	*x = DiscoveryServiceWatchRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1379,7 +1453,7 @@ func (x *DiscoveryServiceWatchRequest) String() string {
 func (*DiscoveryServiceWatchRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1392,7 +1466,7 @@ func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiscoveryServiceWatchRequest) GetService() string {
@@ -1481,7 +1555,7 @@ type DiscoveryServiceWatchResponse struct {
 
 func (x *DiscoveryServiceWatchResponse) Reset() {
 	*x = DiscoveryServiceWatchResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1493,7 +1567,7 @@ func (x *DiscoveryServiceWatchResponse) String() string {
 func (*DiscoveryServiceWatchResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1506,7 +1580,7 @@ func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DiscoveryServiceWatchResponse) GetInstances() []*Instance {
@@ -1591,7 +1665,7 @@ type DiscoveryServiceListRequest struct {
 
 func (x *DiscoveryServiceListRequest) Reset() {
 	*x = DiscoveryServiceListRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1603,7 +1677,7 @@ func (x *DiscoveryServiceListRequest) String() string {
 func (*DiscoveryServiceListRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1616,7 +1690,7 @@ func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DiscoveryServiceListRequest) GetService() string {
@@ -1669,7 +1743,7 @@ type DiscoveryServiceListResponse struct {
 
 func (x *DiscoveryServiceListResponse) Reset() {
 	*x = DiscoveryServiceListResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1681,7 +1755,7 @@ func (x *DiscoveryServiceListResponse) String() string {
 func (*DiscoveryServiceListResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1694,7 +1768,7 @@ func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DiscoveryServiceListResponse) GetInstances() []*Instance {
@@ -1722,7 +1796,7 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\xd5\x04\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\x9c\x06\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -1741,7 +1815,18 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x11stored_is_checked\x18\x1f \x01(\bR\x0fstoredIsChecked\x12%\n" +
 	"\x0estored_holders\x18  \x03(\x06R\rstoredHolders\x120\n" +
 	"\x14stored_is_unattended\x18! \x01(\bR\x12storedIsUnattended\x12/\n" +
-	"\x14stored_is_in_process\x18\" \x01(\bR\x11storedIsInProcess\"\xc5\x01\n" +
+	"\x14stored_is_in_process\x18\" \x01(\bR\x11storedIsInProcess\x12J\n" +
+	"\rstored_stamps\x18# \x03(\v2%.gossip.v1.Instance.StoredStampsEntryR\fstoredStamps\x128\n" +
+	"\x18stored_first_incarnation\x18$ \x01(\x04R\x16storedFirstIncarnation\x1a?\n" +
+	"\x11StoredStampsEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"\xac\x01\n" +
+	"\vStoredFence\x12=\n" +
+	"\aholders\x18\x01 \x03(\v2#.gossip.v1.StoredFence.HoldersEntryR\aholders\x12\"\n" +
+	"\fderegistered\x18\x02 \x01(\x06R\fderegistered\x1a:\n" +
+	"\fHoldersEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"\xc5\x01\n" +
 	"\x05Check\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +
@@ -1886,87 +1971,92 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 19)
+var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
 var file_gossip_v1_discovery_proto_goTypes = []any{
 	(InstanceHealth)(0),                              // 0: gossip.v1.InstanceHealth
 	(InstanceCause)(0),                               // 1: gossip.v1.InstanceCause
 	(DeregisterScope)(0),                             // 2: gossip.v1.DeregisterScope
 	(*Instance)(nil),                                 // 3: gossip.v1.Instance
-	(*Check)(nil),                                    // 4: gossip.v1.Check
-	(*Registration)(nil),                             // 5: gossip.v1.Registration
-	(*Route)(nil),                                    // 6: gossip.v1.Route
-	(*DiscoveryServiceHoldRequest)(nil),              // 7: gossip.v1.DiscoveryServiceHoldRequest
-	(*DiscoveryServiceHoldResponse)(nil),             // 8: gossip.v1.DiscoveryServiceHoldResponse
-	(*DiscoveryServiceRegisterRequest)(nil),          // 9: gossip.v1.DiscoveryServiceRegisterRequest
-	(*DiscoveryServiceRegisterResponse)(nil),         // 10: gossip.v1.DiscoveryServiceRegisterResponse
-	(*DiscoveryServiceDeregisterRequest)(nil),        // 11: gossip.v1.DiscoveryServiceDeregisterRequest
-	(*DiscoveryServiceDeregisterResponse)(nil),       // 12: gossip.v1.DiscoveryServiceDeregisterResponse
-	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 13: gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 14: gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	(*DiscoveryServiceResolveRequest)(nil),           // 15: gossip.v1.DiscoveryServiceResolveRequest
-	(*DiscoveryServiceResolveResponse)(nil),          // 16: gossip.v1.DiscoveryServiceResolveResponse
-	(*DiscoveryServiceWatchRequest)(nil),             // 17: gossip.v1.DiscoveryServiceWatchRequest
-	(*DiscoveryServiceWatchResponse)(nil),            // 18: gossip.v1.DiscoveryServiceWatchResponse
-	(*DiscoveryServiceListRequest)(nil),              // 19: gossip.v1.DiscoveryServiceListRequest
-	(*DiscoveryServiceListResponse)(nil),             // 20: gossip.v1.DiscoveryServiceListResponse
-	nil,                                              // 21: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	(*durationpb.Duration)(nil),                      // 22: google.protobuf.Duration
-	(*Session)(nil),                                  // 23: gossip.v1.Session
-	(*SyncState)(nil),                                // 24: gossip.v1.SyncState
+	(*StoredFence)(nil),                              // 4: gossip.v1.StoredFence
+	(*Check)(nil),                                    // 5: gossip.v1.Check
+	(*Registration)(nil),                             // 6: gossip.v1.Registration
+	(*Route)(nil),                                    // 7: gossip.v1.Route
+	(*DiscoveryServiceHoldRequest)(nil),              // 8: gossip.v1.DiscoveryServiceHoldRequest
+	(*DiscoveryServiceHoldResponse)(nil),             // 9: gossip.v1.DiscoveryServiceHoldResponse
+	(*DiscoveryServiceRegisterRequest)(nil),          // 10: gossip.v1.DiscoveryServiceRegisterRequest
+	(*DiscoveryServiceRegisterResponse)(nil),         // 11: gossip.v1.DiscoveryServiceRegisterResponse
+	(*DiscoveryServiceDeregisterRequest)(nil),        // 12: gossip.v1.DiscoveryServiceDeregisterRequest
+	(*DiscoveryServiceDeregisterResponse)(nil),       // 13: gossip.v1.DiscoveryServiceDeregisterResponse
+	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 14: gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 15: gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	(*DiscoveryServiceResolveRequest)(nil),           // 16: gossip.v1.DiscoveryServiceResolveRequest
+	(*DiscoveryServiceResolveResponse)(nil),          // 17: gossip.v1.DiscoveryServiceResolveResponse
+	(*DiscoveryServiceWatchRequest)(nil),             // 18: gossip.v1.DiscoveryServiceWatchRequest
+	(*DiscoveryServiceWatchResponse)(nil),            // 19: gossip.v1.DiscoveryServiceWatchResponse
+	(*DiscoveryServiceListRequest)(nil),              // 20: gossip.v1.DiscoveryServiceListRequest
+	(*DiscoveryServiceListResponse)(nil),             // 21: gossip.v1.DiscoveryServiceListResponse
+	nil,                                              // 22: gossip.v1.Instance.StoredStampsEntry
+	nil,                                              // 23: gossip.v1.StoredFence.HoldersEntry
+	nil,                                              // 24: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),                      // 25: google.protobuf.Duration
+	(*Session)(nil),                                  // 26: gossip.v1.Session
+	(*SyncState)(nil),                                // 27: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
 	1,  // 1: gossip.v1.Instance.cause_code:type_name -> gossip.v1.InstanceCause
-	22, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
-	4,  // 3: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	22, // 4: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	22, // 5: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	4,  // 6: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	6,  // 7: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	5,  // 8: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	3,  // 9: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	23, // 10: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	24, // 11: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
-	5,  // 12: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	22, // 13: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	23, // 14: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	3,  // 15: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	23, // 16: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	23, // 17: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	23, // 18: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	23, // 19: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	2,  // 20: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	23, // 21: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	23, // 22: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	3,  // 23: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	24, // 24: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	23, // 25: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	3,  // 26: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	24, // 27: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 28: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	21, // 29: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	23, // 30: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	3,  // 31: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	24, // 32: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	7,  // 33: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	9,  // 34: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	11, // 35: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	13, // 36: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	15, // 37: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	17, // 38: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	19, // 39: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	8,  // 40: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	10, // 41: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	12, // 42: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	14, // 43: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	16, // 44: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	18, // 45: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	20, // 46: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	40, // [40:47] is the sub-list for method output_type
-	33, // [33:40] is the sub-list for method input_type
-	33, // [33:33] is the sub-list for extension type_name
-	33, // [33:33] is the sub-list for extension extendee
-	0,  // [0:33] is the sub-list for field type_name
+	25, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	5,  // 3: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
+	22, // 4: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
+	23, // 5: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
+	25, // 6: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	25, // 7: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	5,  // 8: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	7,  // 9: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	6,  // 10: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	3,  // 11: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	26, // 12: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	27, // 13: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
+	6,  // 14: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	25, // 15: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	26, // 16: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	3,  // 17: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	26, // 18: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	26, // 19: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	26, // 20: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	26, // 21: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	2,  // 22: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	26, // 23: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	26, // 24: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	3,  // 25: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	27, // 26: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	26, // 27: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	3,  // 28: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	27, // 29: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	3,  // 30: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	24, // 31: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	26, // 32: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	3,  // 33: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	27, // 34: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	8,  // 35: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	10, // 36: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	12, // 37: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	14, // 38: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	16, // 39: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	18, // 40: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	20, // 41: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	9,  // 42: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	11, // 43: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	13, // 44: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	15, // 45: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	17, // 46: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	19, // 47: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	21, // 48: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	42, // [42:49] is the sub-list for method output_type
+	35, // [35:42] is the sub-list for method input_type
+	35, // [35:35] is the sub-list for extension type_name
+	35, // [35:35] is the sub-list for extension extendee
+	0,  // [0:35] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -1981,7 +2071,7 @@ func file_gossip_v1_discovery_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   19,
+			NumMessages:   22,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

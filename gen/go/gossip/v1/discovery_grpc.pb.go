@@ -49,10 +49,6 @@ type DiscoveryServiceClient interface {
 	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
 	Register(ctx context.Context, in *DiscoveryServiceRegisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered.
-	//
-	// There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
-	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
-	// includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
 	Deregister(ctx context.Context, in *DiscoveryServiceDeregisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterResponse, error)
 	// Removes an instance at one node or at all nodes, as the caller states.
 	DeregisterScoped(ctx context.Context, in *DiscoveryServiceDeregisterScopedRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterScopedResponse, error)
@@ -187,10 +183,6 @@ type DiscoveryServiceServer interface {
 	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
 	Register(context.Context, *DiscoveryServiceRegisterRequest) (*DiscoveryServiceRegisterResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered.
-	//
-	// There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
-	// the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
-	// includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
 	Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error)
 	// Removes an instance at one node or at all nodes, as the caller states.
 	DeregisterScoped(context.Context, *DiscoveryServiceDeregisterScopedRequest) (*DiscoveryServiceDeregisterScopedResponse, error)

@@ -115,6 +115,22 @@ class Instance(google.protobuf.message.Message):
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
+    @typing.final
+    class StoredStampsEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.int
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.int = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
     SERVICE_FIELD_NUMBER: builtins.int
     ADDRESS_FIELD_NUMBER: builtins.int
     PORT_FIELD_NUMBER: builtins.int
@@ -131,6 +147,8 @@ class Instance(google.protobuf.message.Message):
     STORED_HOLDERS_FIELD_NUMBER: builtins.int
     STORED_IS_UNATTENDED_FIELD_NUMBER: builtins.int
     STORED_IS_IN_PROCESS_FIELD_NUMBER: builtins.int
+    STORED_STAMPS_FIELD_NUMBER: builtins.int
+    STORED_FIRST_INCARNATION_FIELD_NUMBER: builtins.int
     service: builtins.str
     """The service."""
     address: builtins.str
@@ -159,6 +177,8 @@ class Instance(google.protobuf.message.Message):
     """Only in stored records: the node has restarted, and no holder has registered the instance again."""
     stored_is_in_process: builtins.bool
     """Only in stored records: all holders are part of the node's process, so none can fail over to another node."""
+    stored_first_incarnation: builtins.int
+    """Only in stored records: the `first_incarnation` of the node's process that wrote the record."""
     @property
     def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
         """The instance's tags, in the order in which they were given."""
@@ -174,6 +194,12 @@ class Instance(google.protobuf.message.Message):
     @property
     def stored_holders(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
         """Only in stored records: IDs of the holders that are not draining, or of all holders if none is left. At most 64."""
+
+    @property
+    def stored_stamps(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.int]:
+        """Only in stored records: for each of `stored_holders`, the clock of the client's call that made its claim. Default:
+        the clock of the record.
+        """
 
     def __init__(
         self,
@@ -194,11 +220,53 @@ class Instance(google.protobuf.message.Message):
         stored_holders: collections.abc.Iterable[builtins.int] | None = ...,
         stored_is_unattended: builtins.bool = ...,
         stored_is_in_process: builtins.bool = ...,
+        stored_stamps: collections.abc.Mapping[builtins.int, builtins.int] | None = ...,
+        stored_first_incarnation: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["stored_check", b"stored_check", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
 
 global___Instance = Instance
+
+@typing.final
+class StoredFence(google.protobuf.message.Message):
+    """Only in stored records: ends claims in another node's record of an instance."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    @typing.final
+    class HoldersEntry(google.protobuf.message.Message):
+        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: builtins.int
+        VALUE_FIELD_NUMBER: builtins.int
+        key: builtins.int
+        value: builtins.int
+        def __init__(
+            self,
+            *,
+            key: builtins.int = ...,
+            value: builtins.int = ...,
+        ) -> None: ...
+        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+
+    HOLDERS_FIELD_NUMBER: builtins.int
+    DEREGISTERED_FIELD_NUMBER: builtins.int
+    deregistered: builtins.int
+    """The stamp up to which the claims of all holders are over, because a client has deregistered the instance."""
+    @property
+    def holders(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.int]:
+        """By holder, the stamp up to which its claims are over, because it has ended or was replaced at the fence's node."""
+
+    def __init__(
+        self,
+        *,
+        holders: collections.abc.Mapping[builtins.int, builtins.int] | None = ...,
+        deregistered: builtins.int = ...,
+    ) -> None: ...
+    def ClearField(self, field_name: typing.Literal["deregistered", b"deregistered", "holders", b"holders"]) -> None: ...
+
+global___StoredFence = StoredFence
 
 @typing.final
 class Check(google.protobuf.message.Message):

@@ -107,10 +107,6 @@ class DiscoveryServiceServicer(object):
 
     def Deregister(self, request, context):
         """Removes an instance, regardless of how and at which nodes it was registered.
-
-        There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
-        the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
-        includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -49,12 +49,7 @@ class DiscoveryServiceStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
     ]
-    """Removes an instance, regardless of how and at which nodes it was registered.
-
-    There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
-    the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
-    includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
-    """
+    """Removes an instance, regardless of how and at which nodes it was registered."""
 
     DeregisterScoped: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
@@ -119,12 +114,7 @@ class DiscoveryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
     ]
-    """Removes an instance, regardless of how and at which nodes it was registered.
-
-    There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
-    the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
-    includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
-    """
+    """Removes an instance, regardless of how and at which nodes it was registered."""
 
     DeregisterScoped: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
@@ -195,12 +185,7 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse]]:
-        """Removes an instance, regardless of how and at which nodes it was registered.
-
-        There is one exception, for programs that move an instance by renewing it at a new node and then deregistering it at
-        the old one: while the old registration lasts, the connection that made it removes only that one, unless its session
-        includes the renewal. Check `listed_at` in the response, or call DeregisterScoped, which makes no such guess.
-        """
+        """Removes an instance, regardless of how and at which nodes it was registered."""
 
     @abc.abstractmethod
     def DeregisterScoped(

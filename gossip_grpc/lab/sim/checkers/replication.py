@@ -8,6 +8,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from gossip_grpc.core.cleanup.fold_planner import HEIR_PREFIX
+from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.model.archive import ARCHIVE_PREFIX
 from gossip_grpc.core.model.records import (
@@ -79,7 +80,7 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
                 record.kind in _DERIVED_KINDS
                 or is_fold_share(record)
                 or (record.kind is Kind.REGISTER and slot.startswith((PRELOAD_PREFIX, ARCHIVE_PREFIX, HEIR_PREFIX)))
-                or (record.kind is Kind.REGISTER and slot.startswith(instances.PREFIX))  # see services.py
+                or (record.kind is Kind.REGISTER and slot.startswith((instances.PREFIX, FENCE_PREFIX)))  # services.py
             ):
                 continue
             known = written.get(record.dot)

@@ -302,7 +302,7 @@ class ServiceWatches:
         """Whether an instance is gone although nobody has deleted it, and its node is down or has restarted."""
         store = self._node.engine.store
         record = store.get(Kind.REGISTER, instances.key_of(listed, listed.node_id))
-        if record is not None and not record.is_lease:
+        if record is not None and (not record.is_lease or store.leases.is_fenced(record)):
             return False
         member = store.members().get(listed.node_id)
         return record is None or member is None or member.origin != record.origin or listed.node_id in store.leases.down
