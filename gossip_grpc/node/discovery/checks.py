@@ -13,6 +13,7 @@ import socket
 import ssl
 import time
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import cache
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
@@ -25,7 +26,7 @@ from gossip_grpc.common.instance_lists import UNCHECKED
 from gossip_grpc.common.parsing import CONTROLS, is_loopback
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery.instances import MAX_CAUSE_LENGTH
+from gossip_grpc.node.discovery.instances import MAX_CAUSE_LENGTH, check_address
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.rules import Time
 from gossip_grpc.process.runtime.commands import CommandRun, command_environment
@@ -234,13 +235,16 @@ def _decode_threshold(name: str, given: int, default: int) -> int:
 
 def _build_probe(target: str, address: str, port: int, *, is_local: bool) -> Callable[[], Awaitable[None]]:
     def invalid_target(problem: str) -> LocalError:
-        return LocalError(f"check.target is {target[:200]!r}; {problem}", field="check.target")
+        shown = re.sub(r"(?s).*@", "...@", target)  # a malformed URL may have a password anywhere before that
+        return LocalError(f"check.target is {shown[:200]!r}; {problem}", field="check.target")
 
     try:
         url = urlsplit(target)
         host, port = url.hostname or address, url.port or port
     except ValueError:
         raise invalid_target("expected a URL such as http:///health") from None
+    with suppress(LocalError):
+        host = check_address(host)
     name = host
     if url.scheme in _PORTS and _NAME.fullmatch(name) and not is_loopback(name):
         host = address  # the name is only sent as Host and SNI, never resolved

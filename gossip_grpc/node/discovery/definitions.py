@@ -16,6 +16,7 @@ from gossip_grpc.common import input_files, parsing
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import checks, instances
+from gossip_grpc.node.discovery.check_urls import check_storable
 from gossip_grpc.node.discovery.checks import CheckPlan
 from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance
 from gossip_grpc.node.discovery.registrations import MAX_INSTANCES
@@ -136,6 +137,11 @@ class ServicesFile:
         ended = [registration for registration in self._registered if registration.is_deregistered]
         if self._registry.is_closed or not (is_new or ended) or (self._applied is not None and self._content != before):
             return
+        if self._registered and not self._content.strip():
+            raise ConfigError(
+                f"services_file: {self._path}: is empty, as if writing it had failed; to deregister all its services, "
+                "write `service = []` into it"
+            )
         gone = self._sync_registrations(_parse_services(self._path, *present))
         self._applied = present
         if is_new:
@@ -225,6 +231,7 @@ def _parse_check(given: Mapping[str, Any], instance: discovery_pb2.Instance) -> 
             del given[name]
     numbers = {name: _parse_number(name, given[name], rule) for name, rule in _CHECK_NUMBERS.items() if name in given}
     asked = discovery_pb2.Check(target=str(given.get("target", "tcp://")))
+    check_storable(asked)
     check = checks.decode_check(asked, instance.address, instance.port, is_local=True)._replace(**numbers)
     if command is None:
         return check

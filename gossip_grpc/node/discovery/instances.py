@@ -110,6 +110,7 @@ def check_address(text: str, field: str = "address") -> str:
     """
     try:
         found = ip_address(text)
+        found = getattr(found, "ipv4_mapped", None) or found  # as a dual-stack socket reports an IPv4 address
     except ValueError:
         found = None
     # A scope ID after % may contain any text, and only link-local addresses need one.
@@ -315,7 +316,11 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
         check_service(instance.service)
         check_port(instance.port)
         check_zone(instance.zone)
-        if instance.tags != check_tags(instance.tags) or instance.address != check_address(instance.address):
+        if instance.tags != check_tags(instance.tags):
+            return None
+        # A stored address may be IPv4-mapped, which Python versions spell differently.
+        address = check_address(instance.address)
+        if instance.address != address and (":" in address or ":" not in instance.address):
             return None
         if instance.health not in _HEALTHS or has_controls(instance.cause) or len(instance.cause) > MAX_CAUSE_LENGTH:
             return None
@@ -325,7 +330,7 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
         return None
     for name in _STORED_FIELDS:
         instance.ClearField(name)  # type: ignore[arg-type]  # the names come from the schema
-    instance.node_id, instance.zone = node_id, instance.zone or zone
+    instance.address, instance.node_id, instance.zone = address, node_id, instance.zone or zone
     is_unverified = instance.cause_code == UNVERIFIED or is_unverified_text(instance.cause)
     instance.ClearField("cause_code")  # after a rollback, a node keeps the code that it does not know
     if is_unverified and instance.health == UNHEALTHY:

@@ -43,6 +43,7 @@ from gossip_grpc.core.replica.compatibility import list_outdated_members
 from gossip_grpc.errors import LimitError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import fences, instances, merge
+from gossip_grpc.node.discovery.check_urls import without_credentials
 from gossip_grpc.node.discovery.deadlines import Deadlines
 from gossip_grpc.node.discovery.local_instance import (
     AWAITING_CHECK,
@@ -395,6 +396,12 @@ class Registrations:
             self._write_with_retry(key, now)
             return
         asked = stored.stored_check if stored.HasField("stored_check") else None
+        if asked is not None:
+            asked.target = without_credentials(asked.target)  # the last release stored them, and never sent them
+        if key != instances.key_of(instance, instance.node_id):  # it has an IPv4-mapped address
+            self._write_with_retry(key, now)
+            if (key := instances.key_of(instance, instance.node_id)) in self.instances:
+                return
         is_checked, ttl = stored.stored_is_checked or asked is not None, instance.ttl.seconds
         seconds = ttl or max(RECONNECT_GRACE_PERIOD, self._store.leases.grace.minimum_of(record))
         health = Health(instance.health == instances.HEALTHY, instance.cause, instance.cause_code)

@@ -17,6 +17,7 @@ from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.node.discovery import checks, instances, merge
+from gossip_grpc.node.discovery.check_urls import check_storable
 from gossip_grpc.node.discovery.default_address import own_address
 from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance, Phase
 from gossip_grpc.node.discovery.registry import Registry
@@ -244,6 +245,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         address, is_local = await self._instance_address(
             registration.address, context, "registration.address", registration.route
         )
+        check_storable(registration.check)
         check = (
             checks.decode_check(registration.check, address, port, is_local=is_local)
             if registration.HasField("check")
