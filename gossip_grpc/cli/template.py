@@ -52,7 +52,8 @@ def template(
 
     A node that started alone because no seed responded does not know the cluster's data. Until it has synced, OUT only
     gains new writes and instances. If OUT differs from that node's data at the start, it is not replaced, and with
-    --once that is a failure.
+    --once that is a failure. While instances may be returning after a restart of the nodes, the command waits for up to
+    10 seconds before it replaces OUT.
 
     Examples:
       gossip-grpc template web.j2 web.conf --exec "nginx -s reload"
@@ -82,8 +83,9 @@ def template(
             except Exception as error:  # noqa: BLE001 - a template may raise anything
                 text, problem = "", f"{source}: {error}"
             signals.raise_if_stopped()
-            if sources.update_watches() or sources.complete_batches():
-                continue  # the template read sources that were not loaded yet, or a part of a batch
+            is_final = once or target.exists()
+            if sources.update_watches() or sources.complete_batches() or sources.await_instances(must_wait=is_final):
+                continue  # the template read sources that were not loaded yet, a part of a batch, or a partial list
             sources.adopt_as_baseline(None if once or problem else partial(file.has_content, text))
             if unsynced := sources.never_synced_problem:
                 warns = not (problem or last_reported)

@@ -88,6 +88,6 @@ async def test_files_that_cannot_be_used_and_ill_services_are_named_until_they_a
         for file in (services, access):
             file.write_text("oops =")
         await named("access.toml", "services.toml", 'service="web"')
-        services.write_text("")
+        services.write_text("service = []")
         access.write_text("")
         await named()

@@ -64,7 +64,8 @@ class InstanceList {
     }
     this.#ranks = response.zoneRanks;
     this.#isConnected = true;
-    this.#publish();
+    // A new watch has no earlier list to fill the gaps.
+    if (this.version || !response.returning) this.#publish();
   }
 
   /** Stops the expiry, because the missing instances cannot register again while the nodes are down. */

@@ -1,23 +1,60 @@
-"""Decides whether a node's list may lack running instances, for DNS and Prometheus, which have no earlier list.
+"""Decides whether a node's list may lack running instances, for the consumers that have no earlier list.
 
 That is so for `REREGISTRATION_PERIOD` after a start of the whole cluster. A node that has just started cannot tell that
-from its own restart, so it asks its peers for how long the cluster has been up.
+from its own restart, so it asks its peers for how long the cluster has been up. It is also so for that period after the
+node's own start, while an instance of the list awaits its holder or its first check.
 """
 
 from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Callable
 from functools import partial
+from typing import NamedTuple
 
 from gossip_grpc.common import instance_lists
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.sync_state import SyncState
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
+from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.peers.pings import ping_timeout, probe_directly
 
 ASKED_PEERS = 3
 """The peers that a node asks for the cluster's uptime, because some may be down or have just started too."""
+
+POLL_INTERVAL = 0.1
+"""Seconds between two looks at an incomplete list. The end of the period is no event."""
+
+
+class Completeness(NamedTuple):
+    """The fields of that name in a response.
+
+    Only a node with a disk counts `returning` instances. Any other node may be starting for the first time.
+    """
+
+    is_incomplete: bool = False
+    returning: int = 0
+
+
+def assess_list(
+    engine: Engine, service: str, is_wanted: Callable[[Instance], bool], *, include_unhealthy: bool = False
+) -> Completeness:
+    """Tell whether a list may lack instances that are wanted, regardless of their health."""
+    store, state, now = engine.store, engine.sync_state, asyncio.get_running_loop().time()
+    is_cluster_new = state.has_synced and is_awaiting_instances(engine)
+    if not is_cluster_new and now - state.since >= instance_lists.REREGISTRATION_PERIOD:
+        return Completeness()
+    listed = () if include_unhealthy else instances.iter_instances(store, service)
+    missing = {name for name, one in listed if one.cause_code == instances.UNVERIFIED and is_wanted(one)}
+    for record in store.leases.hidden_registers(now, instances.prefix_of(service)) if is_cluster_new else ():
+        one, name = instances.instance_of(store, record), instances.name_of(record.slot)
+        is_down = record.origin.node_id in store.leases.down and not store.leases.is_fenced(record)
+        if is_down and one is not None and is_wanted(one) and instances.find_by_name(store, name) is None:
+            missing.add(name)
+    has_restarted = engine.view.lifecycle.former_run is not None
+    return Completeness(is_cluster_new or bool(missing), len(missing) * has_restarted)
 
 
 def is_awaiting_instances(engine: Engine) -> bool:

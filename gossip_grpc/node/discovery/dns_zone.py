@@ -47,7 +47,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import instances
-from gossip_grpc.node.discovery.completeness import is_awaiting_instances
+from gossip_grpc.node.discovery.completeness import assess_list, is_awaiting_instances
 from gossip_grpc.node.discovery.dns_cache import Lookup, ResponseCache
 from gossip_grpc.node.discovery.dns_messages import Reply, decode_query, empty_response, encode_response
 from gossip_grpc.process.config import addresses
@@ -197,8 +197,10 @@ class DnsZone:
         # DNS names are case-insensitive, so tags are compared in lower case.
         found = [instance for instance in healthy if not wanted or wanted in {tag.lower() for tag in instance.tags}]
         if not found:
-            lookup.read_state = partial(self._read_absence, lookup.read_state)
+            lookup.read_state = partial(self._read_absence, lookup.read_state, name)
             self._require_all_instances()
+            if self._is_returning(name):
+                raise NotSyncedError
             if next(instances.iter_instances(store, name), None) is None:
                 raise NoSuchNameError
         near = [instance for instance in found if instance.zone.lower() == zone]
@@ -213,9 +215,14 @@ class DnsZone:
             stamp = store.leases.service_stamps[prefix] = object()
         return stamp
 
-    def _read_absence(self, read_state: Callable[[], object]) -> object:
+    def _read_absence(self, read_state: Callable[[], object], service: str = "") -> object:
         """Add to a state whether the node can tell that a record does not exist."""
-        return read_state(), self._engine.sync_state.has_synced, is_awaiting_instances(self._engine)
+        engine = self._engine
+        return read_state(), engine.sync_state.has_synced, is_awaiting_instances(engine), self._is_returning(service)
+
+    def _is_returning(self, service: str) -> bool:
+        has_restarted = self._engine.view.lifecycle.former_run is not None
+        return bool(service) and has_restarted and assess_list(self._engine, service, lambda _: True).returning > 0
 
     def _require_all_instances(self) -> None:
         """Raise NotSyncedError unless the node can tell that an instance does not exist."""

@@ -55,6 +55,8 @@ class ScrapeTargets:
             page = await self._methods.handle_unary("/gossip.v1.DiscoveryService/List", request, caller)
             if not page.sync.has_synced:  # after an error Prometheus keeps its targets; an empty list would drop them
                 raise NotReadyError(f"the node {page.sync.problem}, so it may not know all instances")
+            if page.returning:
+                raise NotReadyError("the nodes have only just restarted, and some instances are not back yet")
             for instance in page.instances:
                 yield instance
             request.page_token = page.next_page_token

@@ -36,6 +36,7 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
         node_id=name,
         generation=record.origin.generation,
         incarnation=member.incarnation,
+        first_incarnation=member.first_incarnation,
         peer_address=member.peer_address,
         client_address=member.client_address,
         zone=member.zone,

@@ -1003,7 +1003,7 @@ async def test_services_removed_from_the_file_are_deregistered_with_a_warning(
     following: tuple[Node, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     node, file = following
-    file.write_text("")
+    file.write_text("service = []")
     await seen(node, "db", at())
     await until_logged(caplog, "db at 127.0.0.1:5432")
     definitions_at(file, DB)
@@ -1035,7 +1035,7 @@ async def test_a_deregistered_service_returns_until_it_is_removed_from_the_file(
     await until_logged(caplog, "re-registered services of the file")
     await seen(node, "db", at(5432))
     assert logged(caplog, "db at 127.0.0.1:5432") == 1
-    file.write_text("")
+    file.write_text("service = []")
     await seen(node, "db", at())
 
 

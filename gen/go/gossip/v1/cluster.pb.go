@@ -263,9 +263,11 @@ type Member struct {
 	// How long the member has had this status on the connected node.
 	StatusAge *durationpb.Duration `protobuf:"bytes,12,opt,name=status_age,json=statusAge,proto3" json:"status_age,omitempty"`
 	// A human-readable cause of this status.
-	Cause         string `protobuf:"bytes,13,opt,name=cause,proto3" json:"cause,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Cause string `protobuf:"bytes,13,opt,name=cause,proto3" json:"cause,omitempty"`
+	// The incarnation with which the member's process started, so a higher one shows a restart. 0 if it is unknown.
+	FirstIncarnation uint64 `protobuf:"varint,14,opt,name=first_incarnation,json=firstIncarnation,proto3" json:"first_incarnation,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Member) Reset() {
@@ -387,6 +389,13 @@ func (x *Member) GetCause() string {
 		return x.Cause
 	}
 	return ""
+}
+
+func (x *Member) GetFirstIncarnation() uint64 {
+	if x != nil {
+		return x.FirstIncarnation
+	}
+	return 0
 }
 
 // A monitor's heartbeat statistics for a member. They are local to the monitor, and never replicated.
@@ -3798,7 +3807,7 @@ var File_gossip_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x17gossip/v1/cluster.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\x83\x04\n" +
+	"\x17gossip/v1/cluster.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xb0\x04\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3816,7 +3825,8 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x03phi\x18\v \x01(\x01H\x00R\x03phi\x88\x01\x01\x128\n" +
 	"\n" +
 	"status_age\x18\f \x01(\v2\x19.google.protobuf.DurationR\tstatusAge\x12\x14\n" +
-	"\x05cause\x18\r \x01(\tR\x05cause\x1a7\n" +
+	"\x05cause\x18\r \x01(\tR\x05cause\x12+\n" +
+	"\x11first_incarnation\x18\x0e \x01(\x04R\x10firstIncarnation\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x06\n" +

@@ -1359,7 +1359,12 @@ type DiscoveryServiceResolveResponse struct {
 	// The number of further instances that do not fit in the response. List returns all of them.
 	Omitted uint32 `protobuf:"varint,2,opt,name=omitted,proto3" json:"omitted,omitempty"`
 	// The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them.
-	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	// Whether running instances may be missing although the node has synced, because nodes have only just started. That
+	// lasts about 10 s. Keep an earlier list meanwhile.
+	IsIncomplete bool `protobuf:"varint,31,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
+	// How many instances from before a restart are missing only because they have yet to return.
+	Returning     uint32 `protobuf:"varint,32,opt,name=returning,proto3" json:"returning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1415,6 +1420,20 @@ func (x *DiscoveryServiceResolveResponse) GetSync() *SyncState {
 	return nil
 }
 
+func (x *DiscoveryServiceResolveResponse) GetIsIncomplete() bool {
+	if x != nil {
+		return x.IsIncomplete
+	}
+	return false
+}
+
+func (x *DiscoveryServiceResolveResponse) GetReturning() uint32 {
+	if x != nil {
+		return x.Returning
+	}
+	return 0
+}
+
 // Request of Watch.
 type DiscoveryServiceWatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1431,7 +1450,7 @@ type DiscoveryServiceWatchRequest struct {
 	AllowParts bool `protobuf:"varint,5,opt,name=allow_parts,json=allowParts,proto3" json:"allow_parts,omitempty"`
 	// The caller's zone, as in Resolve.
 	Zone string `protobuf:"bytes,6,opt,name=zone,proto3" json:"zone,omitempty"`
-	// Whether to send the list again whenever the node's sync status changes. Default: false.
+	// Whether to send the list again whenever the node's sync status, `is_incomplete` or `returning` changes. Default: false.
 	ReportSync bool `protobuf:"varint,30,opt,name=report_sync,json=reportSync,proto3" json:"report_sync,omitempty"`
 	// Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false.
 	AllowDeltas   bool `protobuf:"varint,40,opt,name=allow_deltas,json=allowDeltas,proto3" json:"allow_deltas,omitempty"`
@@ -1541,6 +1560,10 @@ type DiscoveryServiceWatchResponse struct {
 	Offset uint32 `protobuf:"varint,5,opt,name=offset,proto3" json:"offset,omitempty"`
 	// The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them.
 	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	// As in Resolve.
+	IsIncomplete bool `protobuf:"varint,31,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
+	// As in Resolve.
+	Returning uint32 `protobuf:"varint,32,opt,name=returning,proto3" json:"returning,omitempty"`
 	// With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
 	// changed instances. Service, address and port identify an instance. The first response is never a delta.
 	IsDelta bool `protobuf:"varint,40,opt,name=is_delta,json=isDelta,proto3" json:"is_delta,omitempty"`
@@ -1623,6 +1646,20 @@ func (x *DiscoveryServiceWatchResponse) GetSync() *SyncState {
 		return x.Sync
 	}
 	return nil
+}
+
+func (x *DiscoveryServiceWatchResponse) GetIsIncomplete() bool {
+	if x != nil {
+		return x.IsIncomplete
+	}
+	return false
+}
+
+func (x *DiscoveryServiceWatchResponse) GetReturning() uint32 {
+	if x != nil {
+		return x.Returning
+	}
+	return 0
 }
 
 func (x *DiscoveryServiceWatchResponse) GetIsDelta() bool {
@@ -1736,7 +1773,11 @@ type DiscoveryServiceListResponse struct {
 	// The token for the next page. Empty on the last page.
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them.
-	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	// As in Resolve.
+	IsIncomplete bool `protobuf:"varint,31,opt,name=is_incomplete,json=isIncomplete,proto3" json:"is_incomplete,omitempty"`
+	// As in Resolve.
+	Returning     uint32 `protobuf:"varint,32,opt,name=returning,proto3" json:"returning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1790,6 +1831,20 @@ func (x *DiscoveryServiceListResponse) GetSync() *SyncState {
 		return x.Sync
 	}
 	return nil
+}
+
+func (x *DiscoveryServiceListResponse) GetIsIncomplete() bool {
+	if x != nil {
+		return x.IsIncomplete
+	}
+	return false
+}
+
+func (x *DiscoveryServiceListResponse) GetReturning() uint32 {
+	if x != nil {
+		return x.Returning
+	}
+	return 0
 }
 
 var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
@@ -1888,11 +1943,13 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12+\n" +
 	"\x11include_unhealthy\x18\x03 \x01(\bR\x10includeUnhealthy\x12,\n" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x12\n" +
-	"\x04zone\x18\x05 \x01(\tR\x04zone\"\x98\x01\n" +
+	"\x04zone\x18\x05 \x01(\tR\x04zone\"\xdb\x01\n" +
 	"\x1fDiscoveryServiceResolveResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12\x18\n" +
 	"\aomitted\x18\x02 \x01(\rR\aomitted\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xa0\x02\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12#\n" +
+	"\ris_incomplete\x18\x1f \x01(\bR\fisIncomplete\x12\x1c\n" +
+	"\treturning\x18  \x01(\rR\treturning\"\xa0\x02\n" +
 	"\x1cDiscoveryServiceWatchRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x12\n" +
 	"\x04tags\x18\x02 \x03(\tR\x04tags\x12+\n" +
@@ -1903,14 +1960,16 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x04zone\x18\x06 \x01(\tR\x04zone\x12\x1f\n" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12!\n" +
-	"\fallow_deltas\x18( \x01(\bR\vallowDeltas\"\xc7\x03\n" +
+	"\fallow_deltas\x18( \x01(\bR\vallowDeltas\"\x8a\x04\n" +
 	"\x1dDiscoveryServiceWatchResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12\x1c\n" +
 	"\tunchanged\x18\x02 \x01(\bR\tunchanged\x12\x18\n" +
 	"\aomitted\x18\x03 \x01(\rR\aomitted\x12\x19\n" +
 	"\bhas_more\x18\x04 \x01(\bR\ahasMore\x12\x16\n" +
 	"\x06offset\x18\x05 \x01(\rR\x06offset\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12\x19\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12#\n" +
+	"\ris_incomplete\x18\x1f \x01(\bR\fisIncomplete\x12\x1c\n" +
+	"\treturning\x18  \x01(\rR\treturning\x12\x19\n" +
 	"\bis_delta\x18( \x01(\bR\aisDelta\x12-\n" +
 	"\aremoved\x18) \x03(\v2\x13.gossip.v1.InstanceR\aremoved\x12V\n" +
 	"\n" +
@@ -1924,11 +1983,13 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12,\n" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12/\n" +
-	"\x13include_unreachable\x18\x05 \x01(\bR\x12includeUnreachable\"\xa3\x01\n" +
+	"\x13include_unreachable\x18\x05 \x01(\bR\x12includeUnreachable\"\xe6\x01\n" +
 	"\x1cDiscoveryServiceListResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
-	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xac\x01\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12#\n" +
+	"\ris_incomplete\x18\x1f \x01(\bR\fisIncomplete\x12\x1c\n" +
+	"\treturning\x18  \x01(\rR\treturning*\xac\x01\n" +
 	"\x0eInstanceHealth\x12\x1f\n" +
 	"\x1bINSTANCE_HEALTH_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17INSTANCE_HEALTH_HEALTHY\x10\x01\x12\x1d\n" +

@@ -55,6 +55,8 @@ type DiscoveryServiceClient interface {
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
 	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+	//
+	// While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
 	Resolve(ctx context.Context, in *DiscoveryServiceResolveRequest, opts ...grpc.CallOption) (*DiscoveryServiceResolveResponse, error)
 	// Streams the result of Resolve, initially and after every change. Each response replaces the previous one. The order
 	// is kept as stable as possible during a call.
@@ -189,6 +191,8 @@ type DiscoveryServiceServer interface {
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
 	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+	//
+	// While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
 	Resolve(context.Context, *DiscoveryServiceResolveRequest) (*DiscoveryServiceResolveResponse, error)
 	// Streams the result of Resolve, initially and after every change. Each response replaces the previous one. The order
 	// is kept as stable as possible during a call.

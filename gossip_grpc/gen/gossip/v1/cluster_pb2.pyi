@@ -185,6 +185,7 @@ class Member(google.protobuf.message.Message):
     PHI_FIELD_NUMBER: builtins.int
     STATUS_AGE_FIELD_NUMBER: builtins.int
     CAUSE_FIELD_NUMBER: builtins.int
+    FIRST_INCARNATION_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node's stable ID."""
     generation: builtins.int
@@ -213,6 +214,8 @@ class Member(google.protobuf.message.Message):
     """
     cause: builtins.str
     """A human-readable cause of this status."""
+    first_incarnation: builtins.int
+    """The incarnation with which the member's process started, so a higher one shows a restart. 0 if it is unknown."""
     @property
     def tags(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
         """Its tags."""
@@ -237,9 +240,10 @@ class Member(google.protobuf.message.Message):
         phi: builtins.float | None = ...,
         status_age: google.protobuf.duration_pb2.Duration | None = ...,
         cause: builtins.str = ...,
+        first_incarnation: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["_phi", b"_phi", "phi", b"phi", "status_age", b"status_age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_phi", b"_phi", "cause", b"cause", "client_address", b"client_address", "generation", b"generation", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "phi", b"phi", "reachable", b"reachable", "status", b"status", "status_age", b"status_age", "tags", b"tags", "version", b"version", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["_phi", b"_phi", "cause", b"cause", "client_address", b"client_address", "first_incarnation", b"first_incarnation", "generation", b"generation", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "phi", b"phi", "reachable", b"reachable", "status", b"status", "status_age", b"status_age", "tags", b"tags", "version", b"version", "zone", b"zone"]) -> None: ...
     def WhichOneof(self, oneof_group: typing.Literal["_phi", b"_phi"]) -> typing.Literal["phi"] | None: ...
 
 global___Member = Member

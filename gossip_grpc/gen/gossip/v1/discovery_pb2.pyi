@@ -726,8 +726,16 @@ class DiscoveryServiceResolveResponse(google.protobuf.message.Message):
     INSTANCES_FIELD_NUMBER: builtins.int
     OMITTED_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: builtins.int
+    RETURNING_FIELD_NUMBER: builtins.int
     omitted: builtins.int
     """The number of further instances that do not fit in the response. List returns all of them."""
+    is_incomplete: builtins.bool
+    """Whether running instances may be missing although the node has synced, because nodes have only just started. That
+    lasts about 10 s. Keep an earlier list meanwhile.
+    """
+    returning: builtins.int
+    """How many instances from before a restart are missing only because they have yet to return."""
     @property
     def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
         """The instances, nearest first: at most 10,000, and 2 MiB."""
@@ -742,9 +750,11 @@ class DiscoveryServiceResolveResponse(google.protobuf.message.Message):
         instances: collections.abc.Iterable[global___Instance] | None = ...,
         omitted: builtins.int = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        is_incomplete: builtins.bool = ...,
+        returning: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "omitted", b"omitted", "sync", b"sync"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["instances", b"instances", "is_incomplete", b"is_incomplete", "omitted", b"omitted", "returning", b"returning", "sync", b"sync"]) -> None: ...
 
 global___DiscoveryServiceResolveResponse = DiscoveryServiceResolveResponse
 
@@ -773,7 +783,7 @@ class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
     zone: builtins.str
     """The caller's zone, as in Resolve."""
     report_sync: builtins.bool
-    """Whether to send the list again whenever the node's sync status changes. Default: false."""
+    """Whether to send the list again whenever the node's sync status, `is_incomplete` or `returning` changes. Default: false."""
     allow_deltas: builtins.bool
     """Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false."""
     @property
@@ -829,6 +839,8 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     HAS_MORE_FIELD_NUMBER: builtins.int
     OFFSET_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: builtins.int
+    RETURNING_FIELD_NUMBER: builtins.int
     IS_DELTA_FIELD_NUMBER: builtins.int
     REMOVED_FIELD_NUMBER: builtins.int
     ZONE_RANKS_FIELD_NUMBER: builtins.int
@@ -842,6 +854,10 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     """With `allow_parts`: whether the omitted instances follow in the next responses."""
     offset: builtins.int
     """With `allow_parts`: the number of instances in the earlier parts of this list. 0 starts a new list."""
+    is_incomplete: builtins.bool
+    """As in Resolve."""
+    returning: builtins.int
+    """As in Resolve."""
     is_delta: builtins.bool
     """With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
     changed instances. Service, address and port identify an instance. The first response is never a delta.
@@ -873,12 +889,14 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
         has_more: builtins.bool = ...,
         offset: builtins.int = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        is_incomplete: builtins.bool = ...,
+        returning: builtins.int = ...,
         is_delta: builtins.bool = ...,
         removed: collections.abc.Iterable[global___Instance] | None = ...,
         zone_ranks: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "instances", b"instances", "is_delta", b"is_delta", "offset", b"offset", "omitted", b"omitted", "removed", b"removed", "sync", b"sync", "unchanged", b"unchanged", "zone_ranks", b"zone_ranks"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "instances", b"instances", "is_delta", b"is_delta", "is_incomplete", b"is_incomplete", "offset", b"offset", "omitted", b"omitted", "removed", b"removed", "returning", b"returning", "sync", b"sync", "unchanged", b"unchanged", "zone_ranks", b"zone_ranks"]) -> None: ...
 
 global___DiscoveryServiceWatchResponse = DiscoveryServiceWatchResponse
 
@@ -928,8 +946,14 @@ class DiscoveryServiceListResponse(google.protobuf.message.Message):
     INSTANCES_FIELD_NUMBER: builtins.int
     NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: builtins.int
+    RETURNING_FIELD_NUMBER: builtins.int
     next_page_token: builtins.str
     """The token for the next page. Empty on the last page."""
+    is_incomplete: builtins.bool
+    """As in Resolve."""
+    returning: builtins.int
+    """As in Resolve."""
     @property
     def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
         """The instances."""
@@ -944,8 +968,10 @@ class DiscoveryServiceListResponse(google.protobuf.message.Message):
         instances: collections.abc.Iterable[global___Instance] | None = ...,
         next_page_token: builtins.str = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        is_incomplete: builtins.bool = ...,
+        returning: builtins.int = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "next_page_token", b"next_page_token", "sync", b"sync"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["instances", b"instances", "is_incomplete", b"is_incomplete", "next_page_token", b"next_page_token", "returning", b"returning", "sync", b"sync"]) -> None: ...
 
 global___DiscoveryServiceListResponse = DiscoveryServiceListResponse

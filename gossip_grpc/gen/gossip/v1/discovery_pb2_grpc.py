@@ -123,6 +123,8 @@ class DiscoveryServiceServicer(object):
         """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
         the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
         each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+
+        While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -64,6 +64,8 @@ class DiscoveryServiceStub:
     """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
     the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
     each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+
+    While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
     """
 
     Watch: grpc.UnaryStreamMultiCallable[
@@ -129,6 +131,8 @@ class DiscoveryServiceAsyncStub:
     """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
     the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
     each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+
+    While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
     """
 
     Watch: grpc.aio.UnaryStreamMultiCallable[
@@ -204,6 +208,8 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
         the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
         each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+
+        While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
         """
 
     @abc.abstractmethod

@@ -26,6 +26,7 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     Instance,
 )
 from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.completeness import POLL_INTERVAL, Completeness, assess_list
 from gossip_grpc.node.discovery.zone_distances import ZoneDistances
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
 from gossip_grpc.node.server.running_node import RunningNode
@@ -78,7 +79,13 @@ class _ListVersion:
     urgent_number: int
     instances: dict[str, Instance]
     sync_status: SyncStatus
+    completeness: Completeness
     deltas: dict[int, _Delta] = field(default_factory=dict)
+
+    @property
+    def state(self) -> tuple[SyncStatus, Completeness]:
+        """What `report_sync` reports."""
+        return self.sync_status, self.completeness
 
     @cached_property
     def size(self) -> int:
@@ -96,7 +103,8 @@ class _SharedList:
         self._selection = selection
         self._feed = feed
         self._key_position, self._member_position = node.keys.log.number, node.members.log.number
-        self._version = self._announced = _ListVersion(0, 0, self._load_instances(), node.sync_state.status)
+        self._version = _ListVersion(0, 0, self._load_instances(), node.sync_state.status, self._assess())
+        self._announced, self._assessed_at = self._version, node.driver.now()
         self.is_closed = False
         self._task = node.driver.background.run("watching services", self._announce_changes, ends=True)
         self._task.add_done_callback(self._on_task_done)
@@ -114,13 +122,26 @@ class _SharedList:
 
     def read_version(self) -> _ListVersion:
         """Return the list as it is now."""
-        old, status = self._version, self._node.sync_state.status
+        old, status, now = self._version, self._node.sync_state.status, self._node.driver.now()
         current, changed = self._apply_changes(old.instances)
-        if changed or status is not old.sync_status:
+        completeness = old.completeness
+        if changed or status is not old.sync_status or now >= self._assessed_at + POLL_INTERVAL / 2:
+            completeness, self._assessed_at = self._assess(), now
+        if changed or (status, completeness) != old.state:
             are_moves = all(_is_move(old.instances.get(name), current.get(name)) for name in changed)
-            urgent_number = old.urgent_number if are_moves and status is old.sync_status else old.number + 1
-            self._version = _ListVersion(old.number + 1, urgent_number, current, status)
+            urgent_number = old.urgent_number if are_moves and (status, completeness) == old.state else old.number + 1
+            self._version = _ListVersion(old.number + 1, urgent_number, current, status, completeness)
         return self._version
+
+    def _assess(self) -> Completeness:
+        selection = self._selection
+
+        def is_wanted(instance: Instance) -> bool:
+            return matches_service(selection.readable, instance.service) and selection.tags.issubset(instance.tags)
+
+        return assess_list(
+            self._node.engine, selection.service, is_wanted, include_unhealthy=selection.include_unhealthy
+        )
 
     def _apply_changes(self, old: dict[str, Instance]) -> tuple[dict[str, Instance], list[str]]:
         """Return the current instances, and the names of those that differ from `old`."""
@@ -158,7 +179,9 @@ class _SharedList:
         log = self._node.keys.log
         while not log.closed:
             if self.read_version() is self._announced:
-                await log.waits.wait(self._feed)
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL if self._version.completeness.is_incomplete else None):
+                        await log.waits.wait(self._feed)
                 continue
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(self._node.watchers.count * MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY)):
@@ -241,7 +264,7 @@ class ServiceWatches:
         """Yield the responses that take a watcher from the list that it has to the current one."""
         if sent is not None:
             delta = self._find_delta(sent, version, request.zone)
-            has_sync_news = request.report_sync and version.sync_status is not sent.sync_status
+            has_sync_news = request.report_sync and version.state != sent.state
             if not (delta.has_changes or has_sync_news):
                 return
             if request.allow_deltas and delta.size <= instances.MAX_RESPONSE_BYTES:
@@ -252,7 +275,7 @@ class ServiceWatches:
             return
         found = instances.sort_nearest_first(version.instances.items(), self._distances.seen_from(request.zone), salt)
         self._distances.measure_missing(found)
-        common = DiscoveryServiceWatchResponse(sync=self._node.encode_sync_state())
+        common = DiscoveryServiceWatchResponse(sync=self._node.encode_sync_state(), **version.completeness._asdict())
         yield from _encode_parts(found, common, allow_parts=request.allow_parts)
 
     def _find_whole_list(self, version: _ListVersion, own_zone: str) -> Iterable[DiscoveryServiceWatchResponse]:
@@ -262,7 +285,7 @@ class ServiceWatches:
             self._whole_lists, self._whole_bytes, self._whole_state = {}, 0, state
         if version not in self._whole_lists:
             sync, ranks = self._node.encode_sync_state(), self._rank_zones(version, own_zone)
-            common = DiscoveryServiceWatchResponse(sync=sync, zone_ranks=ranks)
+            common = DiscoveryServiceWatchResponse(sync=sync, zone_ranks=ranks, **version.completeness._asdict())
             parts = _encode_parts(list(version.instances.values()), common, allow_parts=True)
             if self._whole_bytes + version.size > MAX_SHARED_LIST_BYTES:
                 return parts
@@ -282,6 +305,7 @@ class ServiceWatches:
                 ],
                 zone_ranks=self._rank_zones(new, own_zone),
                 sync=self._node.encode_sync_state(),
+                **new.completeness._asdict(),
             )
             has_changes = bool(response.instances or response.removed)
             delta = new.deltas[old.number] = _Delta(response, has_changes, response.ByteSize())

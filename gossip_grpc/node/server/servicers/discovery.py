@@ -16,7 +16,7 @@ from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
-from gossip_grpc.node.discovery import checks, instances, merge
+from gossip_grpc.node.discovery import checks, completeness, instances, merge
 from gossip_grpc.node.discovery.check_urls import check_storable
 from gossip_grpc.node.discovery.default_address import own_address
 from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance, Phase
@@ -154,10 +154,24 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         instances.check_tags(request.tags)
         instances.check_zone(request.zone)
         await self._wait_until_readable(request, context)
-        found = self._select_instances(request)
+        engine, tags = self._node.engine, frozenset(request.tags)
+        left = None if context is None else context.time_remaining()
+        deadline = self._node.driver.now() + (left or math.inf) / 2  # leaves the client time to try another node
+        while True:
+            found = self._select_instances(request)
+            state = completeness.assess_list(
+                engine, request.service, lambda one: tags <= set(one.tags), include_unhealthy=request.include_unhealthy
+            )
+            if found or not state.returning:
+                break
+            if self._node.driver.now() > deadline:
+                raise NotReadyError(
+                    f"the node has just restarted, and no instance of {request.service} is back yet; retry shortly"
+                )
+            await asyncio.sleep(completeness.POLL_INTERVAL)
         fitting = instances.truncate_to_response(found)
         return discovery_pb2.DiscoveryServiceResolveResponse(
-            instances=fitting, omitted=len(found) - len(fitting), sync=self._node.encode_sync_state()
+            instances=fitting, omitted=len(found) - len(fitting), sync=self._node.encode_sync_state(), **state._asdict()
         )
 
     async def Watch(
@@ -193,8 +207,14 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
 
         records = ListedData((Kind.REGISTER,), instances.prefix_of(request.service))
         found, token = await self._node.list_page(f"service {request.service}", request, items, records)
+        state = completeness.assess_list(
+            self._node.engine,
+            request.service,
+            lambda one: matches_service(readable, one.service),
+            include_unhealthy=True,
+        )
         return discovery_pb2.DiscoveryServiceListResponse(
-            instances=found, next_page_token=token, sync=self._node.encode_sync_state()
+            instances=found, next_page_token=token, sync=self._node.encode_sync_state(), **state._asdict()
         )
 
     async def _catch_up_briefly(self, request: Any, context: Any) -> None:
