@@ -44,6 +44,7 @@ STYLES = {
     "healthy": "green",
     "unhealthy": "red",
     "draining": "yellow",
+    "maintenance": "yellow",
 }
 """Styles of cells that show a status."""
 

@@ -33,6 +33,7 @@ SAMPLES = {
     "value": {"text": "new"},
     "window": f"{WINDOW_SECONDS}s",
     "ClusterServiceSetTagsRequest.tags": {"role": "new"},
+    "DiscoveryServiceStartMaintenanceRequest.reason": "why",
     "LockServiceLockRequest.holder": "holder",
     "LockServiceLockRequest.value": "value",
     "LockServiceUnlockRequest.token": 1,
@@ -154,3 +155,5 @@ async def create_data(node, request):
             node.driver.step(partial(node.engine.store.merge, [share]))
             if hasattr(request, "port"):
                 await node.renew(name, request.port, address=request.address, ttl=3600)
+            if request.DESCRIPTOR.name == "DiscoveryServiceEndMaintenanceRequest":
+                await node.start_maintenance(name, request.port, address=request.address, reason="why")

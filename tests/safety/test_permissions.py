@@ -110,6 +110,7 @@ async def test_a_read_of_all_names_omits_those_that_its_token_does_not_allow(tra
 
     # This name sorts before the permitted ones, so it would be in a stream's first response.
     await create_data(node, discovery_pb2.DiscoveryServiceDeregisterRequest(service="hidden", address="::1", port=80))
+    await node.start_maintenance("hidden", 81, address="::1", reason="why")
     reads = [case for case in CASES if case.place and find_need(case)[0] is Role.READ and not case.is_write]
     listings = [case for case in reads if transport.can_carry(case.method) and await sees_hidden_name(case, "admin")]
     assert {"KeyValueService.List", "CounterService.ListWindow", "DiscoveryService.List"} <= {c.name for c in listings}

@@ -24,6 +24,9 @@ FAILOVER_GRACE_PER_INSTANCE, MAX_FAILOVER_GRACE = 0.01, 20.0
 FENCE_PREFIX = f"{RESERVED_PREFIX}fence/"
 """Begins the key of a fence (node/discovery/fences.py). The ID of its writer and the key of its instance follow."""
 
+MAINTENANCE_PREFIX = f"{RESERVED_PREFIX}maintenance/"
+"""Begins the key of an order of maintenance (node/discovery/maintenance.py)."""
+
 
 @dataclass(slots=True)
 class _GracePeriod:

@@ -28,7 +28,13 @@ from enum import Enum, auto
 from heapq import heapify, heappop, heappush
 from typing import cast
 
-from gossip_grpc.core.crdt.failover_grace import FailoverGrace, find_fenced_key, is_instance, key_at_node
+from gossip_grpc.core.crdt.failover_grace import (
+    MAINTENANCE_PREFIX,
+    FailoverGrace,
+    find_fenced_key,
+    is_instance,
+    key_at_node,
+)
 from gossip_grpc.core.model.changes import ChangeLog, UpdateCause
 from gossip_grpc.core.model.records import Kind, Lease, Origin, Record
 from gossip_grpc.core.model.sorted_keys import SortedKeys
@@ -82,6 +88,7 @@ class Leases:
         hidden_keys: the keys of the node-bound registers that are not SHOWN.
         service_stamps: a reader's token for each service that it has cached, by the prefix of the service's keys. A
             token is removed whenever the service's instances may have changed.
+        maintenance_cache: a reader's decoded orders of maintenance. It is reset to None whenever one changes.
         is_from_earlier_run: whether an instance was written before its node's last start. If it is hidden, it stays so
             until the node has restored it, because the member record may arrive first.
         shares_network: whether the private addresses in a node's instances mean the same as at this node.
@@ -110,6 +117,7 @@ class Leases:
         self.shares_network: Callable[[str], bool] = lambda _: True
         self.hidden_keys = SortedKeys()
         self.service_stamps: dict[str, object] = {}
+        self.maintenance_cache: object = None
         self.expired = 0
         self.ended_count = 0
         self.returned: dict[Origin, int] = {}
@@ -367,10 +375,15 @@ class Leases:
 
     def _index_state(self, record: Record, before: LeaseState | None, state: LeaseState | None) -> None:
         """Update `hidden_keys` and `service_stamps`. A lease has no state while it is not in its slot."""
-        if record.kind is not Kind.REGISTER or not record.content.node_bound:
+        if record.kind is not Kind.REGISTER:
             return
-        if is_instance(key := record.slot):
-            self.service_stamps.pop("/".join(key.split("/")[:2]) + "/", None)
+        if (key := record.slot).startswith(MAINTENANCE_PREFIX):
+            self.service_stamps.clear()
+            self.maintenance_cache = None
+        elif is_instance(key):
+            self.service_stamps.pop("/".join((find_fenced_key(key) or key).split("/")[:2]) + "/", None)
+        if not record.content.node_bound:
+            return
         was_hidden, is_hidden = before not in (None, _SHOWN), state not in (None, _SHOWN)
         if was_hidden != is_hidden:
             (self.hidden_keys.add if is_hidden else self.hidden_keys.discard)(record.slot)

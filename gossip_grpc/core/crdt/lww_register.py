@@ -135,6 +135,11 @@ class LWWRegisters:
             before, after = (None, record) if is_visible else (record, None)
             self._changes.add(RegisterUpdate(record.slot, before, after, record, cause))
 
+    def touch(self, key: str) -> None:
+        """Notify the watchers of a visible key whose meaning another record has changed."""
+        if self._changes.is_watched and (record := self.get(key)) is not None:
+            self._changes.add(RegisterUpdate(key, record, record, record, UpdateCause.SHOWN))
+
     def collect_bulk_run(
         self, records: Sequence[Record], start: int, is_superseded: Callable[[Record], bool] | None
     ) -> list[Record]:

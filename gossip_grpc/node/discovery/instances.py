@@ -4,9 +4,8 @@ An instance is a node-bound register, written by the node where it is registered
 that node is dead, and removed once the node has left. Its key contains the service, address, port and node, so an
 instance has one record for each node at which it is registered, and `merge.py` decides between them.
 
-The same address can name different machines: a private one at two branches behind NAT, or a loopback address on two
-hosts. Such records are *foreign* to each other. A node never removes a foreign record, and lists one only if it has no
-other.
+Records whose address names different machines (`networks.py`) are *foreign* to each other. A node never
+removes a foreign record, and lists one only if it has no other.
 
 The store keeps its keys sorted, so a lookup reads only the keys of one service and needs no separate index.
 """
@@ -16,7 +15,6 @@ from __future__ import annotations
 import re
 import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
-from functools import lru_cache
 from ipaddress import ip_address
 from itertools import groupby
 from typing import Generic, NamedTuple, TypeVar, cast
@@ -33,9 +31,9 @@ from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import fences
-from gossip_grpc.node.discovery.merge import TTL_HOLDER, UNNAMED_HOLDER, NodeRecord, merge_records
-from gossip_grpc.process.config.addresses import Address
+from gossip_grpc.node.discovery import fences, maintenance
+from gossip_grpc.node.discovery.merge import TTL_HOLDER, UNNAMED_HOLDER, NodeRecord, is_leftover, merge_records
+from gossip_grpc.node.discovery.networks import is_same_machine
 
 PREFIX = f"{RESERVED_PREFIX}service/"
 
@@ -177,17 +175,7 @@ def is_foreign(store: Store, record: Record) -> bool:
     names = record.origin.node_id, store.origin.node_id
     if names[0] == names[1] or (instance := instance_of(store, record)) is None:
         return False
-    (is_loopback, is_global), members = _classify_address(instance.address), store.members()
-    if is_loopback:
-        hosts = [member_of(members[name]).peer_address.rpartition(":")[0] for name in names if name in members]
-        return len({"" if Address(host.strip("[]"), 0).is_loopback else host for host in hosts}) > 1
-    return not (store.leases.shares_network(names[0]) or is_global)
-
-
-@lru_cache(maxsize=1024)
-def _classify_address(text: str) -> tuple[bool, bool]:
-    """Whether an address is a loopback one, and whether it is global. A failover asks several times for each."""
-    return (address := ip_address(text)).is_loopback, address.is_global
+    return not is_same_machine(store, instance.address, *names)
 
 
 def _describe_valid_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
@@ -332,6 +320,7 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
         instance.ClearField(name)  # type: ignore[arg-type]  # the names come from the schema
     instance.address, instance.node_id, instance.zone = address, node_id, instance.zone or zone
     is_unverified = instance.cause_code == UNVERIFIED or is_unverified_text(instance.cause)
+    instance.ClearField("maintenance")
     instance.ClearField("cause_code")  # after a rollback, a node keeps the code that it does not know
     if is_unverified and instance.health == UNHEALTHY:
         instance.cause_code = UNVERIFIED
@@ -348,7 +337,20 @@ def iter_instances(
 
     Each instance appears once, with the cursor that follows it. Instances must not be modified.
     """
-    return _iter_merged(store, prefix_of(service), last)
+    found, orders = _iter_merged(store, prefix_of(service), last), maintenance.read_orders(store)
+    return ((name, orders.apply(instance)) for name, instance in found) if orders.by_key else found
+
+
+def list_at_node(store: Store, node_id: str, now: float) -> list[discovery_pb2.Instance]:
+    """Return the instances of a member, even if it is down, except those that have moved on."""
+    member = store.members().get(node_id)
+    found = []
+    for record in [] if member is None else store.leases.bound_to(member.origin, now):
+        if isinstance(record.slot, str) and (instance := instance_of(store, record)) is not None:
+            records = _describe_valid_records(store, store.leases.find_instance_records(record.slot))
+            if any(one.record is record and not is_leftover(one, records) for one in records):
+                found.append(instance)
+    return found
 
 
 def name_of(key: str) -> str:
@@ -356,14 +358,17 @@ def name_of(key: str) -> str:
     return f"{_without_node(key)}/{_AFTER_NODES}"
 
 
-def find_by_name(store: Store, name: str) -> discovery_pb2.Instance | None:
+def find_by_name(store: Store, name: str, *, has_maintenance: bool = True) -> discovery_pb2.Instance | None:
     """Return the instance with a name from `name_of`, or None. The result must not be modified."""
-    return dict(_iter_merged(store, name.removesuffix(_AFTER_NODES), None)).get(name)
+    found = dict(_iter_merged(store, name.removesuffix(_AFTER_NODES), None)).get(name)
+    return maintenance.read_orders(store).apply(found) if found is not None and has_maintenance else found
 
 
 def _iter_merged(store: Store, prefix: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
     for name, keys in groupby(store.registers.keys.after(prefix, last), key=_without_node):
         records = _get_records(store, keys)
+        if len(records) > 1:
+            records = [record for record in records if _HOLDER_MARK not in record.slot]
         if len(records) > 1 and (valid := describe_records(store, records) or _describe_valid_records(store, records)):
             records = [merge_records(valid).record]
         if records and (instance := instance_of(store, records[0])) is not None:

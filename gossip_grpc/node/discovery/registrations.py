@@ -33,7 +33,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Protocol, TypeVar
 
 from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
-from gossip_grpc.core.crdt.failover_grace import key_at_node, key_of_fence
+from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX, key_at_node, key_of_fence
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
@@ -42,7 +42,7 @@ from gossip_grpc.core.node.lifecycle import FormerRun
 from gossip_grpc.core.replica.compatibility import list_outdated_members
 from gossip_grpc.errors import LimitError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import fences, instances, merge
+from gossip_grpc.node.discovery import fences, instances, maintenance, merge
 from gossip_grpc.node.discovery.check_urls import without_credentials
 from gossip_grpc.node.discovery.deadlines import Deadlines
 from gossip_grpc.node.discovery.local_instance import (
@@ -235,7 +235,7 @@ class Registrations:
         if len(self.instances) >= MAX_INSTANCES:
             raise LimitError(f"{MAX_INSTANCES:,} instances are registered at this node; register at another one")
         # An instance that moves here keeps its health, so that it stays in lookups until its first check.
-        elsewhere = instances.find_by_name(self._store, instances.name_of(key))
+        elsewhere = instances.find_by_name(self._store, instances.name_of(key), has_maintenance=False)
         health = HEALTHY if elsewhere is not None and elsewhere.health == instances.HEALTHY else AWAITING_CHECK
         self.instances[key] = LocalInstance(key, instance, health, is_local=self._driver.has_address(instance.address))
         return self.instances[key]
@@ -428,7 +428,10 @@ class Registrations:
 
     def _on_record_change(self, key: str) -> None:
         """Note a change of any node's record. The store is in the middle of a merge, so `tick` reacts to it."""
-        if self.instances and (held := self.instances.get(key_at_node(key, self._store.origin.node_id))) is not None:
+        if key.startswith(MAINTENANCE_PREFIX):
+            for affected in maintenance.list_affected_keys(self._store, key, instances.PREFIX):
+                self._store.registers.touch(affected)
+        elif self.instances and (held := self.instances.get(key_at_node(key, self._store.origin.node_id))) is not None:
             self._changed_elsewhere[held] = None
             self._driver.request_tick()
 

@@ -11,7 +11,7 @@ from typing import Any, TypeVar, cast
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import checks, instances
+from gossip_grpc.node.discovery import checks, instances, maintenance
 from gossip_grpc.node.discovery.checks import CheckPlan, CheckRateLimiter, CheckState
 from gossip_grpc.node.discovery.completeness import learn_cluster_uptime
 from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, ActiveCheck, Health, InstanceClaim, LocalInstance
@@ -62,9 +62,13 @@ class Registry:
         return instances.key_of(instance, self._driver.engine.store.origin.node_id) in self._state.instances
 
     def unhealthy_instances(self) -> Iterator[discovery_pb2.Instance]:
-        """Return the local instances that are unhealthy, excluding draining ones."""
-        found = (held.current_instance() for held in self._state.instances.values())
-        return (instance for instance in found if instance.health == instances.UNHEALTHY)
+        """Return the local instances that are unhealthy, excluding those that drain or are in maintenance."""
+        store = self._driver.engine.store
+        for held in self._state.instances.values():
+            if (instance := held.current_instance()).health == instances.UNHEALTHY:
+                instance.node_id = store.origin.node_id
+                if not maintenance.read_orders(store).find(instance):
+                    yield instance
 
     def next_change(self, held: LocalInstance) -> asyncio.Event:
         """Return an event that is set when a registered instance next changes or ends."""

@@ -31,6 +31,7 @@ from gossip_grpc.common.responses import DEPARTED_SECONDS
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.members.membership import MemberState
+from gossip_grpc.node.discovery.maintenance import read_orders
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
@@ -297,6 +298,20 @@ class _NodeCollector:
         )
         text = "1 for each unhealthy service instance registered at this node."
         yield _labelled_gauge("gossip_instance_unhealthy", text, "service", unhealthy)
+        yield self._maintenance_metric()
+
+    def _maintenance_metric(self) -> Metric:
+        text = "For how long an instance, or all instances of a member, have been in maintenance."
+        ages = GaugeMetricFamily(
+            "gossip_maintenance_age_seconds", text, labels=["service", "address", "member", "reason"]
+        )
+        store = self._node.engine.store
+        for order in islice(read_orders(store).by_key.values(), MAX_LABELLED_SERIES):
+            one = order.stored.maintenance
+            address = addresses.join(one.address, one.port) if one.service else ""
+            age = store.unix_time - one.start_time.ToMilliseconds() / 1000
+            ages.add_metric([one.service, address, one.node_id, one.reason], max(age, 0.0))
+        return ages
 
     def _gossip_metrics(self) -> Iterator[Metric]:
         engine = self._node.engine

@@ -267,6 +267,11 @@ def use_new_fields(node):
         node.call("LockService.Unlock", **hold)
     session = {"dots": [MessageToDict(found.entry.dot)]} if found else {}
     node.call("KeyValueService.GetMany", keys=["new/expiry"], linearizable=True, session=session)
+    instance = {"service": "new", "address": "127.0.0.1", "port": 1}
+    for name, target in ("instance", instance), ("node", {"node_id": node.node_id}):
+        node.call("DiscoveryService.StartMaintenance", name, **target, reason="why", session=session)
+        node.call("DiscoveryService.ListMaintenance", name, service="new", session=session)
+        node.call("DiscoveryService.EndMaintenance", name, **target, session=session)
 
 
 def use_options(node):

@@ -73,6 +73,10 @@ event publish: deploys v1
 event subscribe: * | event
 service register: web 8080 --host 10.0.0.7 --tag v2 --ttl 1h
 service register: ill 1 --host 127.0.0.1 --check tcp:// --ttl 1h
+service maintenance start: other 80 --host 10.0.0.7 --reason why
+service maintenance start: other 81 --host 10.0.0.7 --reason why
+service maintenance list:
+service maintenance end: other 81 --host 10.0.0.7
 service list:
 service overview:
 service resolve: web

@@ -8,7 +8,7 @@ import math
 import pytest
 
 from gossip_grpc.core.crdt import leases as module
-from gossip_grpc.core.crdt.failover_grace import FAILOVER_GRACE, key_of_fence
+from gossip_grpc.core.crdt.failover_grace import FAILOVER_GRACE, MAINTENANCE_PREFIX, key_of_fence
 from gossip_grpc.core.crdt.leases import is_over, lease_of
 from gossip_grpc.core.model.changes import RegisterUpdate, UpdateCause
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Record
@@ -394,6 +394,25 @@ def test_a_fence_hides_an_instance_even_in_its_grace_period(order):
     for index in order:
         steps[index]()
     assert [key for key in visible_at(store, 0.5) if not key.startswith("fence")] == ["other/b"]
+
+
+def test_a_change_of_maintenance_resets_the_readers_caches_and_can_wake_watchers():
+    store = store_with_instances()
+    store.leases.service_stamps["\0service/web/"] = store.leases.maintenance_cache = object()
+    store.merge([lease(f"{MAINTENANCE_PREFIX}node/b", "v", C, 2, node_bound=True)], 0.0)
+    assert (store.leases.service_stamps, store.leases.maintenance_cache) == ({}, None)
+    store.changes.set_watched(on=True)
+    for key in "\0local/b", "\0absent/b":
+        store.registers.touch(key)
+    assert [update.key for update in store.changes.take_updates()] == ["\0local/b"]
+
+
+def test_an_instance_from_before_a_restart_does_not_return_with_its_node():
+    store = store_with_instances()
+    store.leases.is_from_earlier_run = lambda record: record.sequence == 2
+    for down in True, False:
+        store.leases.set_down("b", 0.0, down=down)
+    assert visible_at(store, 0.0) == ["remote/b"]
 
 
 def test_the_index_of_fences_shrinks_with_them():

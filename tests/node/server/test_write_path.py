@@ -46,6 +46,8 @@ WRITES = {
     "discovery.Deregister": WEB | {"port": 1},
     "discovery.Hold": {"registration": WEB | {"port": 2}},
     "discovery.DeregisterScoped": WEB | {"port": 3, "scope": "DEREGISTER_SCOPE_ALL"},
+    "discovery.StartMaintenance": WEB | {"port": 1, "reason": "why"},
+    "discovery.EndMaintenance": WEB | {"port": 1},
 }
 """A request for each method. In this order, each changes something, except for Compact."""
 

@@ -10,6 +10,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -36,6 +37,8 @@ const (
 	InstanceHealth_INSTANCE_HEALTH_DRAINING InstanceHealth = 3
 	// The instance is at a site that this node cannot reach, so its health is unknown. Sent only by List, on request.
 	InstanceHealth_INSTANCE_HEALTH_UNREACHABLE InstanceHealth = 4
+	// An operator has taken the instance out of the lookups, whatever its health.
+	InstanceHealth_INSTANCE_HEALTH_MAINTENANCE InstanceHealth = 5
 )
 
 // Enum value maps for InstanceHealth.
@@ -46,6 +49,7 @@ var (
 		2: "INSTANCE_HEALTH_UNHEALTHY",
 		3: "INSTANCE_HEALTH_DRAINING",
 		4: "INSTANCE_HEALTH_UNREACHABLE",
+		5: "INSTANCE_HEALTH_MAINTENANCE",
 	}
 	InstanceHealth_value = map[string]int32{
 		"INSTANCE_HEALTH_UNSPECIFIED": 0,
@@ -53,6 +57,7 @@ var (
 		"INSTANCE_HEALTH_UNHEALTHY":   2,
 		"INSTANCE_HEALTH_DRAINING":    3,
 		"INSTANCE_HEALTH_UNREACHABLE": 4,
+		"INSTANCE_HEALTH_MAINTENANCE": 5,
 	}
 )
 
@@ -92,7 +97,8 @@ const (
 	// The instance is unhealthy only because nothing has confirmed it since it was registered or its node restarted. Older
 	// nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
 	InstanceCause_INSTANCE_CAUSE_UNVERIFIED InstanceCause = 1
-	// Only in `removed` of a watch: the instance was deregistered, has expired, is draining or has failed its check.
+	// Only in `removed` of a watch: the instance was deregistered, has expired, is draining, is in maintenance or has
+	// failed its check.
 	InstanceCause_INSTANCE_CAUSE_WITHDRAWN InstanceCause = 2
 	// Only in `removed` of a watch: the instance may still run, but its node is down or has restarted.
 	InstanceCause_INSTANCE_CAUSE_VANISHED InstanceCause = 3
@@ -207,7 +213,7 @@ type Instance struct {
 	Tags []string `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
 	// The instance's health.
 	Health InstanceHealth `protobuf:"varint,5,opt,name=health,proto3,enum=gossip.v1.InstanceHealth" json:"health,omitempty"`
-	// A human-readable cause if the instance is unhealthy; otherwise empty.
+	// A human-readable cause if the instance is unhealthy, or the reason for its maintenance; otherwise empty.
 	Cause string `protobuf:"bytes,6,opt,name=cause,proto3" json:"cause,omitempty"`
 	// The cause as a code, where programs need to tell causes apart.
 	CauseCode InstanceCause `protobuf:"varint,11,opt,name=cause_code,json=causeCode,proto3,enum=gossip.v1.InstanceCause" json:"cause_code,omitempty"`
@@ -217,6 +223,8 @@ type Instance struct {
 	NodeId string `protobuf:"bytes,8,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The zone that its registration states, or else the zone of that node. May be empty.
 	Zone string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
+	// Its own maintenance, or else that of a node. Absent unless `health` says so.
+	Maintenance *Maintenance `protobuf:"bytes,12,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
 	// Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start.
 	StoredCheck *Check `protobuf:"bytes,10,opt,name=stored_check,json=storedCheck,proto3" json:"stored_check,omitempty"`
 	// Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
@@ -340,6 +348,13 @@ func (x *Instance) GetZone() string {
 	return ""
 }
 
+func (x *Instance) GetMaintenance() *Maintenance {
+	if x != nil {
+		return x.Maintenance
+	}
+	return nil
+}
+
 func (x *Instance) GetStoredCheck() *Check {
 	if x != nil {
 		return x.StoredCheck
@@ -451,6 +466,170 @@ func (x *StoredFence) GetDeregistered() uint64 {
 	return 0
 }
 
+// The maintenance of one instance, or of all instances of a node.
+type Maintenance struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The instance's service. Empty for a node.
+	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	// The instance's IP address. Empty for a node.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// The instance's port. 0 for a node.
+	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
+	// The node. Empty for an instance.
+	NodeId string `protobuf:"bytes,4,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The operator's reason.
+	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	// When it began, by the clock of the node that took the call.
+	StartTime     *timestamppb.Timestamp `protobuf:"bytes,6,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Maintenance) Reset() {
+	*x = Maintenance{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Maintenance) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Maintenance) ProtoMessage() {}
+
+func (x *Maintenance) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Maintenance.ProtoReflect.Descriptor instead.
+func (*Maintenance) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *Maintenance) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *Maintenance) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *Maintenance) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *Maintenance) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *Maintenance) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *Maintenance) GetStartTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.StartTime
+	}
+	return nil
+}
+
+// Only in stored records: a maintenance, and the machines to which its addresses refer.
+type StoredMaintenance struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The maintenance.
+	Maintenance *Maintenance `protobuf:"bytes,1,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	// The node in whose network the addresses are.
+	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The zone of that node.
+	Zone string `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
+	// For a node: hashes of the instances that it had at the start, which stay in maintenance if they move.
+	Instances     []uint64 `protobuf:"fixed64,4,rep,packed,name=instances,proto3" json:"instances,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *StoredMaintenance) Reset() {
+	*x = StoredMaintenance{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *StoredMaintenance) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*StoredMaintenance) ProtoMessage() {}
+
+func (x *StoredMaintenance) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use StoredMaintenance.ProtoReflect.Descriptor instead.
+func (*StoredMaintenance) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *StoredMaintenance) GetMaintenance() *Maintenance {
+	if x != nil {
+		return x.Maintenance
+	}
+	return nil
+}
+
+func (x *StoredMaintenance) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *StoredMaintenance) GetZone() string {
+	if x != nil {
+		return x.Zone
+	}
+	return ""
+}
+
+func (x *StoredMaintenance) GetInstances() []uint64 {
+	if x != nil {
+		return x.Instances
+	}
+	return nil
+}
+
 // A health check that a node runs against an instance.
 type Check struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -475,7 +654,7 @@ type Check struct {
 
 func (x *Check) Reset() {
 	*x = Check{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -487,7 +666,7 @@ func (x *Check) String() string {
 func (*Check) ProtoMessage() {}
 
 func (x *Check) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -500,7 +679,7 @@ func (x *Check) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Check.ProtoReflect.Descriptor instead.
 func (*Check) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Check) GetTarget() string {
@@ -569,7 +748,7 @@ type Registration struct {
 
 func (x *Registration) Reset() {
 	*x = Registration{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -581,7 +760,7 @@ func (x *Registration) String() string {
 func (*Registration) ProtoMessage() {}
 
 func (x *Registration) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -594,7 +773,7 @@ func (x *Registration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Registration.ProtoReflect.Descriptor instead.
 func (*Registration) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Registration) GetService() string {
@@ -673,7 +852,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -685,7 +864,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -698,7 +877,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Route) GetSources() []string {
@@ -732,7 +911,7 @@ type DiscoveryServiceHoldRequest struct {
 
 func (x *DiscoveryServiceHoldRequest) Reset() {
 	*x = DiscoveryServiceHoldRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -744,7 +923,7 @@ func (x *DiscoveryServiceHoldRequest) String() string {
 func (*DiscoveryServiceHoldRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -757,7 +936,7 @@ func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *DiscoveryServiceHoldRequest) GetRegistration() *Registration {
@@ -799,7 +978,7 @@ type DiscoveryServiceHoldResponse struct {
 
 func (x *DiscoveryServiceHoldResponse) Reset() {
 	*x = DiscoveryServiceHoldResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -811,7 +990,7 @@ func (x *DiscoveryServiceHoldResponse) String() string {
 func (*DiscoveryServiceHoldResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -824,7 +1003,7 @@ func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DiscoveryServiceHoldResponse) GetInstance() *Instance {
@@ -870,7 +1049,7 @@ type DiscoveryServiceRegisterRequest struct {
 
 func (x *DiscoveryServiceRegisterRequest) Reset() {
 	*x = DiscoveryServiceRegisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -882,7 +1061,7 @@ func (x *DiscoveryServiceRegisterRequest) String() string {
 func (*DiscoveryServiceRegisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -895,7 +1074,7 @@ func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DiscoveryServiceRegisterRequest) GetRegistration() *Registration {
@@ -932,7 +1111,7 @@ type DiscoveryServiceRegisterResponse struct {
 
 func (x *DiscoveryServiceRegisterResponse) Reset() {
 	*x = DiscoveryServiceRegisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -944,7 +1123,7 @@ func (x *DiscoveryServiceRegisterResponse) String() string {
 func (*DiscoveryServiceRegisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -957,7 +1136,7 @@ func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DiscoveryServiceRegisterResponse) GetInstance() *Instance {
@@ -991,7 +1170,7 @@ type DiscoveryServiceDeregisterRequest struct {
 
 func (x *DiscoveryServiceDeregisterRequest) Reset() {
 	*x = DiscoveryServiceDeregisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1003,7 +1182,7 @@ func (x *DiscoveryServiceDeregisterRequest) String() string {
 func (*DiscoveryServiceDeregisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1016,7 +1195,7 @@ func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use DiscoveryServiceDeregisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DiscoveryServiceDeregisterRequest) GetService() string {
@@ -1062,7 +1241,7 @@ type DiscoveryServiceDeregisterResponse struct {
 
 func (x *DiscoveryServiceDeregisterResponse) Reset() {
 	*x = DiscoveryServiceDeregisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1074,7 +1253,7 @@ func (x *DiscoveryServiceDeregisterResponse) String() string {
 func (*DiscoveryServiceDeregisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1087,7 +1266,7 @@ func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use DiscoveryServiceDeregisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DiscoveryServiceDeregisterResponse) GetFound() bool {
@@ -1133,7 +1312,7 @@ type DiscoveryServiceDeregisterScopedRequest struct {
 
 func (x *DiscoveryServiceDeregisterScopedRequest) Reset() {
 	*x = DiscoveryServiceDeregisterScopedRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1145,7 +1324,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) String() string {
 func (*DiscoveryServiceDeregisterScopedRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1158,7 +1337,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DiscoveryServiceDeregisterScopedRequest) GetService() string {
@@ -1220,7 +1399,7 @@ type DiscoveryServiceDeregisterScopedResponse struct {
 
 func (x *DiscoveryServiceDeregisterScopedResponse) Reset() {
 	*x = DiscoveryServiceDeregisterScopedResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1232,7 +1411,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) String() string {
 func (*DiscoveryServiceDeregisterScopedResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1245,7 +1424,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DiscoveryServiceDeregisterScopedResponse) GetFound() bool {
@@ -1288,7 +1467,7 @@ type DiscoveryServiceResolveRequest struct {
 
 func (x *DiscoveryServiceResolveRequest) Reset() {
 	*x = DiscoveryServiceResolveRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1300,7 +1479,7 @@ func (x *DiscoveryServiceResolveRequest) String() string {
 func (*DiscoveryServiceResolveRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1313,7 +1492,7 @@ func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiscoveryServiceResolveRequest) GetService() string {
@@ -1371,7 +1550,7 @@ type DiscoveryServiceResolveResponse struct {
 
 func (x *DiscoveryServiceResolveResponse) Reset() {
 	*x = DiscoveryServiceResolveResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1383,7 +1562,7 @@ func (x *DiscoveryServiceResolveResponse) String() string {
 func (*DiscoveryServiceResolveResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1396,7 +1575,7 @@ func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DiscoveryServiceResolveResponse) GetInstances() []*Instance {
@@ -1460,7 +1639,7 @@ type DiscoveryServiceWatchRequest struct {
 
 func (x *DiscoveryServiceWatchRequest) Reset() {
 	*x = DiscoveryServiceWatchRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1472,7 +1651,7 @@ func (x *DiscoveryServiceWatchRequest) String() string {
 func (*DiscoveryServiceWatchRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1485,7 +1664,7 @@ func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DiscoveryServiceWatchRequest) GetService() string {
@@ -1578,7 +1757,7 @@ type DiscoveryServiceWatchResponse struct {
 
 func (x *DiscoveryServiceWatchResponse) Reset() {
 	*x = DiscoveryServiceWatchResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1590,7 +1769,7 @@ func (x *DiscoveryServiceWatchResponse) String() string {
 func (*DiscoveryServiceWatchResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1603,7 +1782,7 @@ func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DiscoveryServiceWatchResponse) GetInstances() []*Instance {
@@ -1702,7 +1881,7 @@ type DiscoveryServiceListRequest struct {
 
 func (x *DiscoveryServiceListRequest) Reset() {
 	*x = DiscoveryServiceListRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1714,7 +1893,7 @@ func (x *DiscoveryServiceListRequest) String() string {
 func (*DiscoveryServiceListRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1727,7 +1906,7 @@ func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DiscoveryServiceListRequest) GetService() string {
@@ -1784,7 +1963,7 @@ type DiscoveryServiceListResponse struct {
 
 func (x *DiscoveryServiceListResponse) Reset() {
 	*x = DiscoveryServiceListResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1796,7 +1975,7 @@ func (x *DiscoveryServiceListResponse) String() string {
 func (*DiscoveryServiceListResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +1988,7 @@ func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DiscoveryServiceListResponse) GetInstances() []*Instance {
@@ -1847,11 +2026,414 @@ func (x *DiscoveryServiceListResponse) GetReturning() uint32 {
 	return 0
 }
 
+// Request of StartMaintenance.
+type DiscoveryServiceStartMaintenanceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The instance's service. Empty for a node.
+	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	// The instance's IP address, with the same default as in a registration. Empty for a node.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// The instance's port. 0 for a node.
+	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
+	// Instead of an instance: the node whose present and future instances are meant. The present ones stay in maintenance
+	// if they move to another node.
+	NodeId string `protobuf:"bytes,4,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Why, in 1 to 200 printable characters.
+	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
+	// As in Register.
+	Session       *Session `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) Reset() {
+	*x = DiscoveryServiceStartMaintenanceRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceStartMaintenanceRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceStartMaintenanceRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceStartMaintenanceRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{21}
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) GetReason() string {
+	if x != nil {
+		return x.Reason
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// Response of StartMaintenance.
+type DiscoveryServiceStartMaintenanceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The maintenance.
+	Maintenance *Maintenance `protobuf:"bytes,1,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	// Session token of the write.
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// The number of registered instances to which it applies now.
+	Instances     uint32 `protobuf:"varint,3,opt,name=instances,proto3" json:"instances,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceStartMaintenanceResponse) Reset() {
+	*x = DiscoveryServiceStartMaintenanceResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceStartMaintenanceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceStartMaintenanceResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceStartMaintenanceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceStartMaintenanceResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceStartMaintenanceResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{22}
+}
+
+func (x *DiscoveryServiceStartMaintenanceResponse) GetMaintenance() *Maintenance {
+	if x != nil {
+		return x.Maintenance
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceStartMaintenanceResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceStartMaintenanceResponse) GetInstances() uint32 {
+	if x != nil {
+		return x.Instances
+	}
+	return 0
+}
+
+// Request of EndMaintenance.
+type DiscoveryServiceEndMaintenanceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The instance's service. Empty for a node.
+	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	// The instance's IP address, with the same default as in a registration. Empty for a node.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// The instance's port. 0 for a node.
+	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
+	// Instead of an instance: the node.
+	NodeId string `protobuf:"bytes,4,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// As in Register.
+	Session       *Session `protobuf:"bytes,5,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) Reset() {
+	*x = DiscoveryServiceEndMaintenanceRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceEndMaintenanceRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceEndMaintenanceRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceEndMaintenanceRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{23}
+}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceEndMaintenanceRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// Response of EndMaintenance.
+type DiscoveryServiceEndMaintenanceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether there was such a maintenance.
+	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	// Session token of the write. Has no dots if there was nothing to end.
+	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceEndMaintenanceResponse) Reset() {
+	*x = DiscoveryServiceEndMaintenanceResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceEndMaintenanceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceEndMaintenanceResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceEndMaintenanceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceEndMaintenanceResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceEndMaintenanceResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{24}
+}
+
+func (x *DiscoveryServiceEndMaintenanceResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *DiscoveryServiceEndMaintenanceResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// Request of ListMaintenance.
+type DiscoveryServiceListMaintenanceRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Only the instances of this service, and the nodes. Empty for all services.
+	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	// The response reflects at least the writes that this session has seen, as in Resolve.
+	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceListMaintenanceRequest) Reset() {
+	*x = DiscoveryServiceListMaintenanceRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceListMaintenanceRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceListMaintenanceRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceListMaintenanceRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceListMaintenanceRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceListMaintenanceRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{25}
+}
+
+func (x *DiscoveryServiceListMaintenanceRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceListMaintenanceRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// Response of ListMaintenance.
+type DiscoveryServiceListMaintenanceResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The instances, and then the nodes, in order of their names.
+	Maintenances []*Maintenance `protobuf:"bytes,1,rep,name=maintenances,proto3" json:"maintenances,omitempty"`
+	// The node's sync state. Unless `has_synced` is true, some may be missing because the node does not know them.
+	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceListMaintenanceResponse) Reset() {
+	*x = DiscoveryServiceListMaintenanceResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceListMaintenanceResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceListMaintenanceResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceListMaintenanceResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceListMaintenanceResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceListMaintenanceResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{26}
+}
+
+func (x *DiscoveryServiceListMaintenanceResponse) GetMaintenances() []*Maintenance {
+	if x != nil {
+		return x.Maintenances
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceListMaintenanceResponse) GetSync() *SyncState {
+	if x != nil {
+		return x.Sync
+	}
+	return nil
+}
+
 var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\x9c\x06\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xd6\x06\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -1863,7 +2445,8 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"cause_code\x18\v \x01(\x0e2\x18.gossip.v1.InstanceCauseR\tcauseCode\x12+\n" +
 	"\x03ttl\x18\a \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x17\n" +
 	"\anode_id\x18\b \x01(\tR\x06nodeId\x12\x12\n" +
-	"\x04zone\x18\t \x01(\tR\x04zone\x123\n" +
+	"\x04zone\x18\t \x01(\tR\x04zone\x128\n" +
+	"\vmaintenance\x18\f \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x123\n" +
 	"\fstored_check\x18\n" +
 	" \x01(\v2\x10.gossip.v1.CheckR\vstoredCheck\x12&\n" +
 	"\x0fstored_is_local\x18\x1e \x01(\bR\rstoredIsLocal\x12*\n" +
@@ -1881,7 +2464,20 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\fderegistered\x18\x02 \x01(\x06R\fderegistered\x1a:\n" +
 	"\fHoldersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"\xc5\x01\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"\xc1\x01\n" +
+	"\vMaintenance\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04port\x18\x03 \x01(\rR\x04port\x12\x17\n" +
+	"\anode_id\x18\x04 \x01(\tR\x06nodeId\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\x129\n" +
+	"\n" +
+	"start_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"\x98\x01\n" +
+	"\x11StoredMaintenance\x128\n" +
+	"\vmaintenance\x18\x01 \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x12\n" +
+	"\x04zone\x18\x03 \x01(\tR\x04zone\x12\x1c\n" +
+	"\tinstances\x18\x04 \x03(\x06R\tinstances\"\xc5\x01\n" +
 	"\x05Check\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +
@@ -1989,13 +2585,40 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12#\n" +
 	"\ris_incomplete\x18\x1f \x01(\bR\fisIncomplete\x12\x1c\n" +
-	"\treturning\x18  \x01(\rR\treturning*\xac\x01\n" +
+	"\treturning\x18  \x01(\rR\treturning\"\xd0\x01\n" +
+	"'DiscoveryServiceStartMaintenanceRequest\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04port\x18\x03 \x01(\rR\x04port\x12\x17\n" +
+	"\anode_id\x18\x04 \x01(\tR\x06nodeId\x12\x16\n" +
+	"\x06reason\x18\x05 \x01(\tR\x06reason\x12,\n" +
+	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xb0\x01\n" +
+	"(DiscoveryServiceStartMaintenanceResponse\x128\n" +
+	"\vmaintenance\x18\x01 \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1c\n" +
+	"\tinstances\x18\x03 \x01(\rR\tinstances\"\xb6\x01\n" +
+	"%DiscoveryServiceEndMaintenanceRequest\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04port\x18\x03 \x01(\rR\x04port\x12\x17\n" +
+	"\anode_id\x18\x04 \x01(\tR\x06nodeId\x12,\n" +
+	"\asession\x18\x05 \x01(\v2\x12.gossip.v1.SessionR\asession\"l\n" +
+	"&DiscoveryServiceEndMaintenanceResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"p\n" +
+	"&DiscoveryServiceListMaintenanceRequest\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x8f\x01\n" +
+	"'DiscoveryServiceListMaintenanceResponse\x12:\n" +
+	"\fmaintenances\x18\x01 \x03(\v2\x16.gossip.v1.MaintenanceR\fmaintenances\x12(\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xcd\x01\n" +
 	"\x0eInstanceHealth\x12\x1f\n" +
 	"\x1bINSTANCE_HEALTH_UNSPECIFIED\x10\x00\x12\x1b\n" +
 	"\x17INSTANCE_HEALTH_HEALTHY\x10\x01\x12\x1d\n" +
 	"\x19INSTANCE_HEALTH_UNHEALTHY\x10\x02\x12\x1c\n" +
 	"\x18INSTANCE_HEALTH_DRAINING\x10\x03\x12\x1f\n" +
-	"\x1bINSTANCE_HEALTH_UNREACHABLE\x10\x04*\x89\x01\n" +
+	"\x1bINSTANCE_HEALTH_UNREACHABLE\x10\x04\x12\x1f\n" +
+	"\x1bINSTANCE_HEALTH_MAINTENANCE\x10\x05*\x89\x01\n" +
 	"\rInstanceCause\x12\x1e\n" +
 	"\x1aINSTANCE_CAUSE_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19INSTANCE_CAUSE_UNVERIFIED\x10\x01\x12\x1c\n" +
@@ -2004,7 +2627,7 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x0fDeregisterScope\x12 \n" +
 	"\x1cDEREGISTER_SCOPE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DEREGISTER_SCOPE_NODE\x10\x01\x12\x18\n" +
-	"\x14DEREGISTER_SCOPE_ALL\x10\x022\x9a\x06\n" +
+	"\x14DEREGISTER_SCOPE_ALL\x10\x022\xa8\t\n" +
 	"\x10DiscoveryService\x12c\n" +
 	"\x04Hold\x12&.gossip.v1.DiscoveryServiceHoldRequest\x1a'.gossip.v1.DiscoveryServiceHoldResponse\"\b\xf2\xe6&\x04\b\t\x10\x020\x01\x12m\n" +
 	"\bRegister\x12*.gossip.v1.DiscoveryServiceRegisterRequest\x1a+.gossip.v1.DiscoveryServiceRegisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12s\n" +
@@ -2016,6 +2639,10 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x05Watch\x12'.gossip.v1.DiscoveryServiceWatchRequest\x1a(.gossip.v1.DiscoveryServiceWatchResponse\"\b\xf2\xe6&\x04\b\n" +
 	"\x10\x010\x01\x12a\n" +
 	"\x04List\x12&.gossip.v1.DiscoveryServiceListRequest\x1a'.gossip.v1.DiscoveryServiceListResponse\"\b\xf2\xe6&\x04\b\n" +
+	"\x10\x01\x12\x85\x01\n" +
+	"\x10StartMaintenance\x122.gossip.v1.DiscoveryServiceStartMaintenanceRequest\x1a3.gossip.v1.DiscoveryServiceStartMaintenanceResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x7f\n" +
+	"\x0eEndMaintenance\x120.gossip.v1.DiscoveryServiceEndMaintenanceRequest\x1a1.gossip.v1.DiscoveryServiceEndMaintenanceResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x82\x01\n" +
+	"\x0fListMaintenance\x121.gossip.v1.DiscoveryServiceListMaintenanceRequest\x1a2.gossip.v1.DiscoveryServiceListMaintenanceResponse\"\b\xf2\xe6&\x04\b\n" +
 	"\x10\x01BZ\n" +
 	"\fio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3"
 
@@ -2032,92 +2659,118 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 22)
+var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_gossip_v1_discovery_proto_goTypes = []any{
 	(InstanceHealth)(0),                              // 0: gossip.v1.InstanceHealth
 	(InstanceCause)(0),                               // 1: gossip.v1.InstanceCause
 	(DeregisterScope)(0),                             // 2: gossip.v1.DeregisterScope
 	(*Instance)(nil),                                 // 3: gossip.v1.Instance
 	(*StoredFence)(nil),                              // 4: gossip.v1.StoredFence
-	(*Check)(nil),                                    // 5: gossip.v1.Check
-	(*Registration)(nil),                             // 6: gossip.v1.Registration
-	(*Route)(nil),                                    // 7: gossip.v1.Route
-	(*DiscoveryServiceHoldRequest)(nil),              // 8: gossip.v1.DiscoveryServiceHoldRequest
-	(*DiscoveryServiceHoldResponse)(nil),             // 9: gossip.v1.DiscoveryServiceHoldResponse
-	(*DiscoveryServiceRegisterRequest)(nil),          // 10: gossip.v1.DiscoveryServiceRegisterRequest
-	(*DiscoveryServiceRegisterResponse)(nil),         // 11: gossip.v1.DiscoveryServiceRegisterResponse
-	(*DiscoveryServiceDeregisterRequest)(nil),        // 12: gossip.v1.DiscoveryServiceDeregisterRequest
-	(*DiscoveryServiceDeregisterResponse)(nil),       // 13: gossip.v1.DiscoveryServiceDeregisterResponse
-	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 14: gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 15: gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	(*DiscoveryServiceResolveRequest)(nil),           // 16: gossip.v1.DiscoveryServiceResolveRequest
-	(*DiscoveryServiceResolveResponse)(nil),          // 17: gossip.v1.DiscoveryServiceResolveResponse
-	(*DiscoveryServiceWatchRequest)(nil),             // 18: gossip.v1.DiscoveryServiceWatchRequest
-	(*DiscoveryServiceWatchResponse)(nil),            // 19: gossip.v1.DiscoveryServiceWatchResponse
-	(*DiscoveryServiceListRequest)(nil),              // 20: gossip.v1.DiscoveryServiceListRequest
-	(*DiscoveryServiceListResponse)(nil),             // 21: gossip.v1.DiscoveryServiceListResponse
-	nil,                                              // 22: gossip.v1.Instance.StoredStampsEntry
-	nil,                                              // 23: gossip.v1.StoredFence.HoldersEntry
-	nil,                                              // 24: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	(*durationpb.Duration)(nil),                      // 25: google.protobuf.Duration
-	(*Session)(nil),                                  // 26: gossip.v1.Session
-	(*SyncState)(nil),                                // 27: gossip.v1.SyncState
+	(*Maintenance)(nil),                              // 5: gossip.v1.Maintenance
+	(*StoredMaintenance)(nil),                        // 6: gossip.v1.StoredMaintenance
+	(*Check)(nil),                                    // 7: gossip.v1.Check
+	(*Registration)(nil),                             // 8: gossip.v1.Registration
+	(*Route)(nil),                                    // 9: gossip.v1.Route
+	(*DiscoveryServiceHoldRequest)(nil),              // 10: gossip.v1.DiscoveryServiceHoldRequest
+	(*DiscoveryServiceHoldResponse)(nil),             // 11: gossip.v1.DiscoveryServiceHoldResponse
+	(*DiscoveryServiceRegisterRequest)(nil),          // 12: gossip.v1.DiscoveryServiceRegisterRequest
+	(*DiscoveryServiceRegisterResponse)(nil),         // 13: gossip.v1.DiscoveryServiceRegisterResponse
+	(*DiscoveryServiceDeregisterRequest)(nil),        // 14: gossip.v1.DiscoveryServiceDeregisterRequest
+	(*DiscoveryServiceDeregisterResponse)(nil),       // 15: gossip.v1.DiscoveryServiceDeregisterResponse
+	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 16: gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 17: gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	(*DiscoveryServiceResolveRequest)(nil),           // 18: gossip.v1.DiscoveryServiceResolveRequest
+	(*DiscoveryServiceResolveResponse)(nil),          // 19: gossip.v1.DiscoveryServiceResolveResponse
+	(*DiscoveryServiceWatchRequest)(nil),             // 20: gossip.v1.DiscoveryServiceWatchRequest
+	(*DiscoveryServiceWatchResponse)(nil),            // 21: gossip.v1.DiscoveryServiceWatchResponse
+	(*DiscoveryServiceListRequest)(nil),              // 22: gossip.v1.DiscoveryServiceListRequest
+	(*DiscoveryServiceListResponse)(nil),             // 23: gossip.v1.DiscoveryServiceListResponse
+	(*DiscoveryServiceStartMaintenanceRequest)(nil),  // 24: gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	(*DiscoveryServiceStartMaintenanceResponse)(nil), // 25: gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	(*DiscoveryServiceEndMaintenanceRequest)(nil),    // 26: gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	(*DiscoveryServiceEndMaintenanceResponse)(nil),   // 27: gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	(*DiscoveryServiceListMaintenanceRequest)(nil),   // 28: gossip.v1.DiscoveryServiceListMaintenanceRequest
+	(*DiscoveryServiceListMaintenanceResponse)(nil),  // 29: gossip.v1.DiscoveryServiceListMaintenanceResponse
+	nil,                           // 30: gossip.v1.Instance.StoredStampsEntry
+	nil,                           // 31: gossip.v1.StoredFence.HoldersEntry
+	nil,                           // 32: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),   // 33: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 34: google.protobuf.Timestamp
+	(*Session)(nil),               // 35: gossip.v1.Session
+	(*SyncState)(nil),             // 36: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
 	1,  // 1: gossip.v1.Instance.cause_code:type_name -> gossip.v1.InstanceCause
-	25, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
-	5,  // 3: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	22, // 4: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
-	23, // 5: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
-	25, // 6: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	25, // 7: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	5,  // 8: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	7,  // 9: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	6,  // 10: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	3,  // 11: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	26, // 12: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	27, // 13: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
-	6,  // 14: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	25, // 15: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	26, // 16: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	3,  // 17: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	26, // 18: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	26, // 19: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	26, // 20: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	26, // 21: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	2,  // 22: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	26, // 23: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	26, // 24: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	3,  // 25: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	27, // 26: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	26, // 27: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	3,  // 28: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	27, // 29: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 30: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	24, // 31: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	26, // 32: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	3,  // 33: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	27, // 34: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	8,  // 35: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	10, // 36: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	12, // 37: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	14, // 38: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	16, // 39: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	18, // 40: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	20, // 41: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	9,  // 42: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	11, // 43: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	13, // 44: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	15, // 45: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	17, // 46: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	19, // 47: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	21, // 48: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	42, // [42:49] is the sub-list for method output_type
-	35, // [35:42] is the sub-list for method input_type
-	35, // [35:35] is the sub-list for extension type_name
-	35, // [35:35] is the sub-list for extension extendee
-	0,  // [0:35] is the sub-list for field type_name
+	33, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	5,  // 3: gossip.v1.Instance.maintenance:type_name -> gossip.v1.Maintenance
+	7,  // 4: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
+	30, // 5: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
+	31, // 6: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
+	34, // 7: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
+	5,  // 8: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
+	33, // 9: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	33, // 10: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	7,  // 11: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	9,  // 12: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	8,  // 13: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	3,  // 14: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	35, // 15: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	36, // 16: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
+	8,  // 17: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	33, // 18: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	35, // 19: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	3,  // 20: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	35, // 21: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	35, // 22: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	35, // 23: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	35, // 24: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	2,  // 25: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	35, // 26: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	35, // 27: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	3,  // 28: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	36, // 29: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	35, // 30: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	3,  // 31: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	36, // 32: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	3,  // 33: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	32, // 34: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	35, // 35: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	3,  // 36: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	36, // 37: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	35, // 38: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
+	5,  // 39: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
+	35, // 40: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
+	35, // 41: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
+	35, // 42: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
+	35, // 43: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
+	5,  // 44: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
+	36, // 45: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
+	10, // 46: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	12, // 47: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	14, // 48: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	16, // 49: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	18, // 50: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	20, // 51: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	22, // 52: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	24, // 53: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	26, // 54: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	28, // 55: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
+	11, // 56: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	13, // 57: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	15, // 58: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	17, // 59: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	19, // 60: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	21, // 61: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	23, // 62: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	25, // 63: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	27, // 64: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	29, // 65: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
+	56, // [56:66] is the sub-list for method output_type
+	46, // [46:56] is the sub-list for method input_type
+	46, // [46:46] is the sub-list for extension type_name
+	46, // [46:46] is the sub-list for extension extendee
+	0,  // [0:46] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -2132,7 +2785,7 @@ func file_gossip_v1_discovery_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   22,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -26,6 +26,9 @@ const (
 	DiscoveryService_Resolve_FullMethodName          = "/gossip.v1.DiscoveryService/Resolve"
 	DiscoveryService_Watch_FullMethodName            = "/gossip.v1.DiscoveryService/Watch"
 	DiscoveryService_List_FullMethodName             = "/gossip.v1.DiscoveryService/List"
+	DiscoveryService_StartMaintenance_FullMethodName = "/gossip.v1.DiscoveryService/StartMaintenance"
+	DiscoveryService_EndMaintenance_FullMethodName   = "/gossip.v1.DiscoveryService/EndMaintenance"
+	DiscoveryService_ListMaintenance_FullMethodName  = "/gossip.v1.DiscoveryService/ListMaintenance"
 )
 
 // DiscoveryServiceClient is the client API for DiscoveryService service.
@@ -66,6 +69,17 @@ type DiscoveryServiceClient interface {
 	Watch(ctx context.Context, in *DiscoveryServiceWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DiscoveryServiceWatchResponse], error)
 	// Lists instances regardless of health, ordered by service, address and port, a page at a time.
 	List(ctx context.Context, in *DiscoveryServiceListRequest, opts ...grpc.CallOption) (*DiscoveryServiceListResponse, error)
+	// Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
+	// from the process, and survives its restart, its move to another node and a new registration. A repeated call only
+	// replaces the reason. For a node, the caller must be allowed to register every service.
+	//
+	// Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
+	// if 2,000 instances and nodes are in maintenance.
+	StartMaintenance(ctx context.Context, in *DiscoveryServiceStartMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceStartMaintenanceResponse, error)
+	// Ends the maintenance of an instance, or that of a node. Neither ends the other.
+	EndMaintenance(ctx context.Context, in *DiscoveryServiceEndMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceEndMaintenanceResponse, error)
+	// Lists the instances and nodes that are in maintenance, including those that are not running.
+	ListMaintenance(ctx context.Context, in *DiscoveryServiceListMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceListMaintenanceResponse, error)
 }
 
 type discoveryServiceClient struct {
@@ -164,6 +178,36 @@ func (c *discoveryServiceClient) List(ctx context.Context, in *DiscoveryServiceL
 	return out, nil
 }
 
+func (c *discoveryServiceClient) StartMaintenance(ctx context.Context, in *DiscoveryServiceStartMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceStartMaintenanceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceStartMaintenanceResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_StartMaintenance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *discoveryServiceClient) EndMaintenance(ctx context.Context, in *DiscoveryServiceEndMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceEndMaintenanceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceEndMaintenanceResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_EndMaintenance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *discoveryServiceClient) ListMaintenance(ctx context.Context, in *DiscoveryServiceListMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceListMaintenanceResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceListMaintenanceResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_ListMaintenance_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // DiscoveryServiceServer is the server API for DiscoveryService service.
 // All implementations must embed UnimplementedDiscoveryServiceServer
 // for forward compatibility.
@@ -202,6 +246,17 @@ type DiscoveryServiceServer interface {
 	Watch(*DiscoveryServiceWatchRequest, grpc.ServerStreamingServer[DiscoveryServiceWatchResponse]) error
 	// Lists instances regardless of health, ordered by service, address and port, a page at a time.
 	List(context.Context, *DiscoveryServiceListRequest) (*DiscoveryServiceListResponse, error)
+	// Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
+	// from the process, and survives its restart, its move to another node and a new registration. A repeated call only
+	// replaces the reason. For a node, the caller must be allowed to register every service.
+	//
+	// Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
+	// if 2,000 instances and nodes are in maintenance.
+	StartMaintenance(context.Context, *DiscoveryServiceStartMaintenanceRequest) (*DiscoveryServiceStartMaintenanceResponse, error)
+	// Ends the maintenance of an instance, or that of a node. Neither ends the other.
+	EndMaintenance(context.Context, *DiscoveryServiceEndMaintenanceRequest) (*DiscoveryServiceEndMaintenanceResponse, error)
+	// Lists the instances and nodes that are in maintenance, including those that are not running.
+	ListMaintenance(context.Context, *DiscoveryServiceListMaintenanceRequest) (*DiscoveryServiceListMaintenanceResponse, error)
 	mustEmbedUnimplementedDiscoveryServiceServer()
 }
 
@@ -232,6 +287,15 @@ func (UnimplementedDiscoveryServiceServer) Watch(*DiscoveryServiceWatchRequest, 
 }
 func (UnimplementedDiscoveryServiceServer) List(context.Context, *DiscoveryServiceListRequest) (*DiscoveryServiceListResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method List not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) StartMaintenance(context.Context, *DiscoveryServiceStartMaintenanceRequest) (*DiscoveryServiceStartMaintenanceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method StartMaintenance not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) EndMaintenance(context.Context, *DiscoveryServiceEndMaintenanceRequest) (*DiscoveryServiceEndMaintenanceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method EndMaintenance not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) ListMaintenance(context.Context, *DiscoveryServiceListMaintenanceRequest) (*DiscoveryServiceListMaintenanceResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListMaintenance not implemented")
 }
 func (UnimplementedDiscoveryServiceServer) mustEmbedUnimplementedDiscoveryServiceServer() {}
 func (UnimplementedDiscoveryServiceServer) testEmbeddedByValue()                          {}
@@ -366,6 +430,60 @@ func _DiscoveryService_List_Handler(srv interface{}, ctx context.Context, dec fu
 	return interceptor(ctx, in, info, handler)
 }
 
+func _DiscoveryService_StartMaintenance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceStartMaintenanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).StartMaintenance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_StartMaintenance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).StartMaintenance(ctx, req.(*DiscoveryServiceStartMaintenanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiscoveryService_EndMaintenance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceEndMaintenanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).EndMaintenance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_EndMaintenance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).EndMaintenance(ctx, req.(*DiscoveryServiceEndMaintenanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiscoveryService_ListMaintenance_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceListMaintenanceRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).ListMaintenance(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_ListMaintenance_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).ListMaintenance(ctx, req.(*DiscoveryServiceListMaintenanceRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // DiscoveryService_ServiceDesc is the grpc.ServiceDesc for DiscoveryService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -392,6 +510,18 @@ var DiscoveryService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "List",
 			Handler:    _DiscoveryService_List_Handler,
+		},
+		{
+			MethodName: "StartMaintenance",
+			Handler:    _DiscoveryService_StartMaintenance_Handler,
+		},
+		{
+			MethodName: "EndMaintenance",
+			Handler:    _DiscoveryService_EndMaintenance_Handler,
+		},
+		{
+			MethodName: "ListMaintenance",
+			Handler:    _DiscoveryService_ListMaintenance_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -10,6 +10,7 @@ import google.protobuf.duration_pb2
 import google.protobuf.internal.containers
 import google.protobuf.internal.enum_type_wrapper
 import google.protobuf.message
+import google.protobuf.timestamp_pb2
 import gossip_grpc.gen.gossip.v1.common_pb2
 import sys
 import typing
@@ -37,6 +38,8 @@ class _InstanceHealthEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper.
     """The instance is finishing its requests in flight, and accepts no new ones."""
     INSTANCE_HEALTH_UNREACHABLE: _InstanceHealth.ValueType  # 4
     """The instance is at a site that this node cannot reach, so its health is unknown. Sent only by List, on request."""
+    INSTANCE_HEALTH_MAINTENANCE: _InstanceHealth.ValueType  # 5
+    """An operator has taken the instance out of the lookups, whatever its health."""
 
 class InstanceHealth(_InstanceHealth, metaclass=_InstanceHealthEnumTypeWrapper):
     """The health of an instance."""
@@ -51,6 +54,8 @@ INSTANCE_HEALTH_DRAINING: InstanceHealth.ValueType  # 3
 """The instance is finishing its requests in flight, and accepts no new ones."""
 INSTANCE_HEALTH_UNREACHABLE: InstanceHealth.ValueType  # 4
 """The instance is at a site that this node cannot reach, so its health is unknown. Sent only by List, on request."""
+INSTANCE_HEALTH_MAINTENANCE: InstanceHealth.ValueType  # 5
+"""An operator has taken the instance out of the lookups, whatever its health."""
 global___InstanceHealth = InstanceHealth
 
 class _InstanceCause:
@@ -66,7 +71,9 @@ class _InstanceCauseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._
     nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
     """
     INSTANCE_CAUSE_WITHDRAWN: _InstanceCause.ValueType  # 2
-    """Only in `removed` of a watch: the instance was deregistered, has expired, is draining or has failed its check."""
+    """Only in `removed` of a watch: the instance was deregistered, has expired, is draining, is in maintenance or has
+    failed its check.
+    """
     INSTANCE_CAUSE_VANISHED: _InstanceCause.ValueType  # 3
     """Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
 
@@ -80,7 +87,9 @@ INSTANCE_CAUSE_UNVERIFIED: InstanceCause.ValueType  # 1
 nodes send only the `cause` "not checked yet" or "not registered again since its node restarted".
 """
 INSTANCE_CAUSE_WITHDRAWN: InstanceCause.ValueType  # 2
-"""Only in `removed` of a watch: the instance was deregistered, has expired, is draining or has failed its check."""
+"""Only in `removed` of a watch: the instance was deregistered, has expired, is draining, is in maintenance or has
+failed its check.
+"""
 INSTANCE_CAUSE_VANISHED: InstanceCause.ValueType  # 3
 """Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
 global___InstanceCause = InstanceCause
@@ -141,6 +150,7 @@ class Instance(google.protobuf.message.Message):
     TTL_FIELD_NUMBER: builtins.int
     NODE_ID_FIELD_NUMBER: builtins.int
     ZONE_FIELD_NUMBER: builtins.int
+    MAINTENANCE_FIELD_NUMBER: builtins.int
     STORED_CHECK_FIELD_NUMBER: builtins.int
     STORED_IS_LOCAL_FIELD_NUMBER: builtins.int
     STORED_IS_CHECKED_FIELD_NUMBER: builtins.int
@@ -158,7 +168,7 @@ class Instance(google.protobuf.message.Message):
     health: global___InstanceHealth.ValueType
     """The instance's health."""
     cause: builtins.str
-    """A human-readable cause if the instance is unhealthy; otherwise empty."""
+    """A human-readable cause if the instance is unhealthy, or the reason for its maintenance; otherwise empty."""
     cause_code: global___InstanceCause.ValueType
     """The cause as a code, where programs need to tell causes apart."""
     node_id: builtins.str
@@ -188,6 +198,10 @@ class Instance(google.protobuf.message.Message):
         """The TTL that its client requested. Absent if the instance is bound to a Hold call."""
 
     @property
+    def maintenance(self) -> global___Maintenance:
+        """Its own maintenance, or else that of a node. Absent unless `health` says so."""
+
+    @property
     def stored_check(self) -> global___Check:
         """Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start."""
 
@@ -214,6 +228,7 @@ class Instance(google.protobuf.message.Message):
         ttl: google.protobuf.duration_pb2.Duration | None = ...,
         node_id: builtins.str = ...,
         zone: builtins.str = ...,
+        maintenance: global___Maintenance | None = ...,
         stored_check: global___Check | None = ...,
         stored_is_local: builtins.bool = ...,
         stored_is_checked: builtins.bool = ...,
@@ -223,8 +238,8 @@ class Instance(google.protobuf.message.Message):
         stored_stamps: collections.abc.Mapping[builtins.int, builtins.int] | None = ...,
         stored_first_incarnation: builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["stored_check", b"stored_check", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
+    def HasField(self, field_name: typing.Literal["maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
 
 global___Instance = Instance
 
@@ -267,6 +282,82 @@ class StoredFence(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["deregistered", b"deregistered", "holders", b"holders"]) -> None: ...
 
 global___StoredFence = StoredFence
+
+@typing.final
+class Maintenance(google.protobuf.message.Message):
+    """The maintenance of one instance, or of all instances of a node."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    PORT_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    START_TIME_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    """The instance's service. Empty for a node."""
+    address: builtins.str
+    """The instance's IP address. Empty for a node."""
+    port: builtins.int
+    """The instance's port. 0 for a node."""
+    node_id: builtins.str
+    """The node. Empty for an instance."""
+    reason: builtins.str
+    """The operator's reason."""
+    @property
+    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+        """When it began, by the clock of the node that took the call."""
+
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+        address: builtins.str = ...,
+        port: builtins.int = ...,
+        node_id: builtins.str = ...,
+        reason: builtins.str = ...,
+        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["start_time", b"start_time"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "start_time", b"start_time"]) -> None: ...
+
+global___Maintenance = Maintenance
+
+@typing.final
+class StoredMaintenance(google.protobuf.message.Message):
+    """Only in stored records: a maintenance, and the machines to which its addresses refer."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MAINTENANCE_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    ZONE_FIELD_NUMBER: builtins.int
+    INSTANCES_FIELD_NUMBER: builtins.int
+    node_id: builtins.str
+    """The node in whose network the addresses are."""
+    zone: builtins.str
+    """The zone of that node."""
+    @property
+    def maintenance(self) -> global___Maintenance:
+        """The maintenance."""
+
+    @property
+    def instances(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+        """For a node: hashes of the instances that it had at the start, which stay in maintenance if they move."""
+
+    def __init__(
+        self,
+        *,
+        maintenance: global___Maintenance | None = ...,
+        node_id: builtins.str = ...,
+        zone: builtins.str = ...,
+        instances: collections.abc.Iterable[builtins.int] | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["maintenance", b"maintenance"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "zone", b"zone"]) -> None: ...
+
+global___StoredMaintenance = StoredMaintenance
 
 @typing.final
 class Check(google.protobuf.message.Message):
@@ -975,3 +1066,191 @@ class DiscoveryServiceListResponse(google.protobuf.message.Message):
     def ClearField(self, field_name: typing.Literal["instances", b"instances", "is_incomplete", b"is_incomplete", "next_page_token", b"next_page_token", "returning", b"returning", "sync", b"sync"]) -> None: ...
 
 global___DiscoveryServiceListResponse = DiscoveryServiceListResponse
+
+@typing.final
+class DiscoveryServiceStartMaintenanceRequest(google.protobuf.message.Message):
+    """Request of StartMaintenance."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    PORT_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    REASON_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    """The instance's service. Empty for a node."""
+    address: builtins.str
+    """The instance's IP address, with the same default as in a registration. Empty for a node."""
+    port: builtins.int
+    """The instance's port. 0 for a node."""
+    node_id: builtins.str
+    """Instead of an instance: the node whose present and future instances are meant. The present ones stay in maintenance
+    if they move to another node.
+    """
+    reason: builtins.str
+    """Why, in 1 to 200 printable characters."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """As in Register."""
+
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+        address: builtins.str = ...,
+        port: builtins.int = ...,
+        node_id: builtins.str = ...,
+        reason: builtins.str = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "session", b"session"]) -> None: ...
+
+global___DiscoveryServiceStartMaintenanceRequest = DiscoveryServiceStartMaintenanceRequest
+
+@typing.final
+class DiscoveryServiceStartMaintenanceResponse(google.protobuf.message.Message):
+    """Response of StartMaintenance."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MAINTENANCE_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    INSTANCES_FIELD_NUMBER: builtins.int
+    instances: builtins.int
+    """The number of registered instances to which it applies now."""
+    @property
+    def maintenance(self) -> global___Maintenance:
+        """The maintenance."""
+
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of the write."""
+
+    def __init__(
+        self,
+        *,
+        maintenance: global___Maintenance | None = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        instances: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["maintenance", b"maintenance", "session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["instances", b"instances", "maintenance", b"maintenance", "session", b"session"]) -> None: ...
+
+global___DiscoveryServiceStartMaintenanceResponse = DiscoveryServiceStartMaintenanceResponse
+
+@typing.final
+class DiscoveryServiceEndMaintenanceRequest(google.protobuf.message.Message):
+    """Request of EndMaintenance."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    ADDRESS_FIELD_NUMBER: builtins.int
+    PORT_FIELD_NUMBER: builtins.int
+    NODE_ID_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    """The instance's service. Empty for a node."""
+    address: builtins.str
+    """The instance's IP address, with the same default as in a registration. Empty for a node."""
+    port: builtins.int
+    """The instance's port. 0 for a node."""
+    node_id: builtins.str
+    """Instead of an instance: the node."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """As in Register."""
+
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+        address: builtins.str = ...,
+        port: builtins.int = ...,
+        node_id: builtins.str = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "service", b"service", "session", b"session"]) -> None: ...
+
+global___DiscoveryServiceEndMaintenanceRequest = DiscoveryServiceEndMaintenanceRequest
+
+@typing.final
+class DiscoveryServiceEndMaintenanceResponse(google.protobuf.message.Message):
+    """Response of EndMaintenance."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    found: builtins.bool
+    """Whether there was such a maintenance."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """Session token of the write. Has no dots if there was nothing to end."""
+
+    def __init__(
+        self,
+        *,
+        found: builtins.bool = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["found", b"found", "session", b"session"]) -> None: ...
+
+global___DiscoveryServiceEndMaintenanceResponse = DiscoveryServiceEndMaintenanceResponse
+
+@typing.final
+class DiscoveryServiceListMaintenanceRequest(google.protobuf.message.Message):
+    """Request of ListMaintenance."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: builtins.int
+    SESSION_FIELD_NUMBER: builtins.int
+    service: builtins.str
+    """Only the instances of this service, and the nodes. Empty for all services."""
+    @property
+    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+        """The response reflects at least the writes that this session has seen, as in Resolve."""
+
+    def __init__(
+        self,
+        *,
+        service: builtins.str = ...,
+        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["service", b"service", "session", b"session"]) -> None: ...
+
+global___DiscoveryServiceListMaintenanceRequest = DiscoveryServiceListMaintenanceRequest
+
+@typing.final
+class DiscoveryServiceListMaintenanceResponse(google.protobuf.message.Message):
+    """Response of ListMaintenance."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    MAINTENANCES_FIELD_NUMBER: builtins.int
+    SYNC_FIELD_NUMBER: builtins.int
+    @property
+    def maintenances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Maintenance]:
+        """The instances, and then the nodes, in order of their names."""
+
+    @property
+    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+        """The node's sync state. Unless `has_synced` is true, some may be missing because the node does not know them."""
+
+    def __init__(
+        self,
+        *,
+        maintenances: collections.abc.Iterable[global___Maintenance] | None = ...,
+        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["maintenances", b"maintenances", "sync", b"sync"]) -> None: ...
+
+global___DiscoveryServiceListMaintenanceResponse = DiscoveryServiceListMaintenanceResponse

@@ -75,6 +75,21 @@ class DiscoveryServiceStub(object):
                 request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListResponse.FromString,
                 _registered_method=True)
+        self.StartMaintenance = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/StartMaintenance',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceStartMaintenanceRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceStartMaintenanceResponse.FromString,
+                _registered_method=True)
+        self.EndMaintenance = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/EndMaintenance',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceEndMaintenanceRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceEndMaintenanceResponse.FromString,
+                _registered_method=True)
+        self.ListMaintenance = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/ListMaintenance',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceResponse.FromString,
+                _registered_method=True)
 
 
 class DiscoveryServiceServicer(object):
@@ -148,6 +163,32 @@ class DiscoveryServiceServicer(object):
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
+    def StartMaintenance(self, request, context):
+        """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
+        from the process, and survives its restart, its move to another node and a new registration. A repeated call only
+        replaces the reason. For a node, the caller must be allowed to register every service.
+
+        Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
+        if 2,000 instances and nodes are in maintenance.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def EndMaintenance(self, request, context):
+        """Ends the maintenance of an instance, or that of a node. Neither ends the other.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListMaintenance(self, request, context):
+        """Lists the instances and nodes that are in maintenance, including those that are not running.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
 
 def add_DiscoveryServiceServicer_to_server(servicer, server):
     rpc_method_handlers = {
@@ -185,6 +226,21 @@ def add_DiscoveryServiceServicer_to_server(servicer, server):
                     servicer.List,
                     request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListResponse.SerializeToString,
+            ),
+            'StartMaintenance': grpc.unary_unary_rpc_method_handler(
+                    servicer.StartMaintenance,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceStartMaintenanceRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceStartMaintenanceResponse.SerializeToString,
+            ),
+            'EndMaintenance': grpc.unary_unary_rpc_method_handler(
+                    servicer.EndMaintenance,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceEndMaintenanceRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceEndMaintenanceResponse.SerializeToString,
+            ),
+            'ListMaintenance': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListMaintenance,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceResponse.SerializeToString,
             ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
@@ -382,6 +438,87 @@ class DiscoveryService(object):
             '/gossip.v1.DiscoveryService/List',
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListRequest.SerializeToString,
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def StartMaintenance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/StartMaintenance',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceStartMaintenanceRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceStartMaintenanceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def EndMaintenance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/EndMaintenance',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceEndMaintenanceRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceEndMaintenanceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListMaintenance(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/ListMaintenance',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -85,6 +85,30 @@ class DiscoveryServiceStub:
     ]
     """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
 
+    StartMaintenance: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse,
+    ]
+    """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
+    from the process, and survives its restart, its move to another node and a new registration. A repeated call only
+    replaces the reason. For a node, the caller must be allowed to register every service.
+
+    Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
+    if 2,000 instances and nodes are in maintenance.
+    """
+
+    EndMaintenance: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse,
+    ]
+    """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
+
+    ListMaintenance: grpc.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse,
+    ]
+    """Lists the instances and nodes that are in maintenance, including those that are not running."""
+
 class DiscoveryServiceAsyncStub:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
@@ -151,6 +175,30 @@ class DiscoveryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListResponse,
     ]
     """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
+
+    StartMaintenance: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse,
+    ]
+    """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
+    from the process, and survives its restart, its move to another node and a new registration. A repeated call only
+    replaces the reason. For a node, the caller must be allowed to register every service.
+
+    Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
+    if 2,000 instances and nodes are in maintenance.
+    """
+
+    EndMaintenance: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse,
+    ]
+    """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
+
+    ListMaintenance: grpc.aio.UnaryUnaryMultiCallable[
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
+        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse,
+    ]
+    """Lists the instances and nodes that are in maintenance, including those that are not running."""
 
 class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
@@ -232,5 +280,35 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListResponse]]:
         """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
+
+    @abc.abstractmethod
+    def StartMaintenance(
+        self,
+        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse]]:
+        """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
+        from the process, and survives its restart, its move to another node and a new registration. A repeated call only
+        replaces the reason. For a node, the caller must be allowed to register every service.
+
+        Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
+        if 2,000 instances and nodes are in maintenance.
+        """
+
+    @abc.abstractmethod
+    def EndMaintenance(
+        self,
+        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse]]:
+        """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
+
+    @abc.abstractmethod
+    def ListMaintenance(
+        self,
+        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
+        context: _ServicerContext,
+    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse]]:
+        """Lists the instances and nodes that are in maintenance, including those that are not running."""
 
 def add_DiscoveryServiceServicer_to_server(servicer: DiscoveryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -5,10 +5,11 @@ from __future__ import annotations
 import asyncio
 import math
 import random
-from collections.abc import AsyncIterator, Iterator
+from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, suppress
+from functools import partial
 from ipaddress import ip_address
-from typing import Any
+from typing import Any, TypeVar
 
 from gossip_grpc.common.partitions import PARTITIONED_STATUSES
 from gossip_grpc.core.liveness.sync_state import SyncState
@@ -16,7 +17,7 @@ from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
-from gossip_grpc.node.discovery import checks, completeness, instances, merge
+from gossip_grpc.node.discovery import checks, completeness, instances, maintenance, merge
 from gossip_grpc.node.discovery.check_urls import check_storable
 from gossip_grpc.node.discovery.default_address import own_address
 from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance, Phase
@@ -28,6 +29,7 @@ from gossip_grpc.node.server.fleet.service_lists import ServiceWatches
 from gossip_grpc.node.server.methods import client_of
 from gossip_grpc.node.server.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.server.servicers.maintenance import end_maintenance, start_maintenance
 from gossip_grpc.node.wire import common
 from gossip_grpc.node.wire.common import encode_duration
 from gossip_grpc.process.security.access import matches_service
@@ -37,6 +39,8 @@ DEFAULT_TTL = 30.0
 
 SESSION_WAIT_TIMEOUT = 0.5
 """Seconds that a renewal or a deregistration waits for its client's earlier writes at other nodes."""
+
+_T = TypeVar("_T")
 
 
 def _connection_of(context: Any) -> str:
@@ -216,6 +220,62 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         return discovery_pb2.DiscoveryServiceListResponse(
             instances=found, next_page_token=token, sync=self._node.encode_sync_state(), **state._asdict()
         )
+
+    async def StartMaintenance(
+        self, request: discovery_pb2.DiscoveryServiceStartMaintenanceRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceStartMaintenanceResponse:
+        asked = await self._parse_maintenance(request, context)
+        asked.reason = maintenance.check_reason(request.reason)
+        started, count, record = await self._write_durably(
+            partial(start_maintenance, self._node.engine, asked), context
+        )
+        return discovery_pb2.DiscoveryServiceStartMaintenanceResponse(
+            maintenance=started, instances=count, session=common.encode_session([record.dot], record.clock)
+        )
+
+    async def EndMaintenance(
+        self, request: discovery_pb2.DiscoveryServiceEndMaintenanceRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceEndMaintenanceResponse:
+        asked = await self._parse_maintenance(request, context)
+        written = await self._write_durably(partial(end_maintenance, self._node.engine, asked), context)
+        session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
+        return discovery_pb2.DiscoveryServiceEndMaintenanceResponse(found=bool(written), session=session)
+
+    async def ListMaintenance(
+        self, request: discovery_pb2.DiscoveryServiceListMaintenanceRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceListMaintenanceResponse:
+        if request.service:
+            instances.check_service(request.service)
+        await self._wait_until_readable(request, context)
+        readable = self._node.guard.find_services(context, request.service)
+        found = (order.stored.maintenance for order in maintenance.read_orders(self._node.engine.store).by_key.values())
+        return discovery_pb2.DiscoveryServiceListMaintenanceResponse(
+            maintenances=[
+                one
+                for one in found
+                if one.node_id or (request.service in ("", one.service) and matches_service(readable, one.service))
+            ],
+            sync=self._node.encode_sync_state(),
+        )
+
+    async def _parse_maintenance(self, request: Any, context: Any) -> discovery_pb2.Maintenance:
+        """Return the instance or the node that a request names, once the node has the caller's earlier writes."""
+        if not request.node_id:
+            service, port = instances.check_service(request.service), instances.check_port(request.port)
+            address, _ = await self._instance_address(request.address, context)
+            found = discovery_pb2.Maintenance(service=service, address=address, port=port)
+        elif request.service or request.address or request.port:
+            raise LocalError("node_id means all instances of a node; omit it, or omit the instance", field="node_id")
+        else:
+            found = discovery_pb2.Maintenance(node_id=request.node_id)
+        await self._catch_up_briefly(request, context)
+        return found
+
+    async def _write_durably(self, work: Callable[[float], _T], context: Any) -> _T:
+        durability = self._node.resolve_durability(common_pb2.DURABILITY_UNSPECIFIED)
+        result = self._node.apply_write(work, context, waits_for_disk=durability == common_pb2.DURABILITY_DISK)
+        await self._node.wait_durable(durability)
+        return result
 
     async def _catch_up_briefly(self, request: Any, context: Any) -> None:
         """Wait for the request's session, but never fail for it: registering must work during a partition."""

@@ -1,21 +1,26 @@
 // The overview of services, and the instances of one service. Programs register themselves, so there is nothing to edit.
 
 import { call } from "./api.js";
-import { compareNames, h, plural } from "./dom.js";
+import { compareNames, duration, h, plural } from "./dom.js";
 import { linkTo } from "./route.js";
 import { contains, paced, Table } from "./table.js";
 
 const PAGE_SIZE = 1000;
 const MAX_PAGES = 50;
-const STATES = ["unhealthy", "unreachable", "draining", "healthy"]; // in the order of the rows
+const STATES = ["unhealthy", "unreachable", "maintenance", "draining", "healthy"]; // in the order of the rows
 const TONES = { healthy: "alive", unhealthy: "dead", unreachable: "suspect" };
 
 const count = (instances, wanted) => instances.filter(({ state }) => state === wanted).length;
 const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state) || compareNames(a.key, b.key);
 const matches = (query, { service, endpoint, nodeId, zone, tags = [] }) => contains(query, service, endpoint, nodeId, zone, ...tags);
 
+function describeMaintenance({ reason, nodeId, startTime }) {
+  const age = Math.max(Math.round((Date.now() - Date.parse(startTime)) / 1000), 0);
+  return `${reason} (${nodeId ? `node ${nodeId}, ` : ""}for ${duration(age)})`;
+}
+
 function describeHealth(instances) {
-  const others = ["unhealthy", "unreachable", "draining"].filter((state) => count(instances, state)).map((state) => `${count(instances, state).toLocaleString("en")} ${state}`);
+  const others = ["unhealthy", "unreachable", "maintenance", "draining"].filter((state) => count(instances, state)).map((state) => `${count(instances, state).toLocaleString("en")} ${state === "maintenance" ? "in maintenance" : state}`);
   return [plural(instances.length, "instance"), ...others].join(", ");
 }
 
@@ -41,9 +46,9 @@ export class Catalog {
     for (let pages = 0; pages < MAX_PAGES; pages += 1) {
       const { instances = [], nextPageToken } = await call("Discovery", "List", { pageSize: PAGE_SIZE, pageToken, includeUnreachable: true });
       for (const instance of instances) {
-        const { address, port = 0, health, nodeId } = instance;
+        const { address, port = 0, health, nodeId, maintenance } = instance;
         const endpoint = `${address.includes(":") ? `[${address}]` : address}:${port}`;
-        found.push({ ...instance, endpoint, key: `${endpoint} ${nodeId}`, state: health.replace("INSTANCE_HEALTH_", "").toLowerCase() });
+        found.push({ ...instance, ...(maintenance && { cause: describeMaintenance(maintenance) }), endpoint, key: `${endpoint} ${nodeId}`, state: health.replace("INSTANCE_HEALTH_", "").toLowerCase() });
       }
       pageToken = nextPageToken;
       if (!pageToken) break;
@@ -71,7 +76,8 @@ export class Services extends Table {
       unhealthy: count(instances, "unhealthy"),
       unreachable: count(instances, "unreachable"),
       draining: count(instances, "draining"),
-      failing: instances.filter(({ state }) => state === "unhealthy" || state === "unreachable").sort(byState).slice(0, 1).map(({ endpoint, cause }) => `${endpoint}: ${cause ?? "unhealthy"}`),
+      maintenance: count(instances, "maintenance"),
+      failing: instances.filter(({ state }) => state !== "healthy" && state !== "draining").sort(byState).slice(0, 1).map(({ endpoint, cause }) => `${endpoint}: ${cause ?? "unhealthy"}`),
       tags: [...new Set(instances.flatMap(({ tags = [] }) => tags))].sort().join(", "),
     }));
     const failingShare = ({ unhealthy, unreachable, total }) => (unhealthy + unreachable) / total;
@@ -81,14 +87,14 @@ export class Services extends Table {
     return this.firstRows(items, summary + this.catalog.caveat);
   }
 
-  row({ key, total, healthy, unhealthy, unreachable, draining, failing, tags }) {
+  row({ key, total, healthy, unhealthy, unreachable, draining, maintenance, failing, tags }) {
     const tone = healthy ? (unhealthy || unreachable ? "suspect" : "alive") : "dead";
     return h(
       "tr",
       {},
       h("th", { scope: "row" }, h("a", { href: linkTo("services", { service: key }) }, key)),
-      h("td", { class: "whole" }, h("span", { class: `badge ${tone}` }, `${healthy} of ${total} healthy`), unreachable > 0 && h("small", {}, ` ${unreachable} unreachable`), draining > 0 && h("small", {}, ` ${draining} draining`)),
-      h("td", { class: "long" }, failing, unhealthy + unreachable > 1 && h("small", {}, ` and ${unhealthy + unreachable - 1} more`)),
+      h("td", { class: "whole" }, h("span", { class: `badge ${tone}` }, `${healthy} of ${total} healthy`), unreachable > 0 && h("small", {}, ` ${unreachable} unreachable`), draining > 0 && h("small", {}, ` ${draining} draining`), maintenance > 0 && h("small", {}, ` ${maintenance} in maintenance`)),
+      h("td", { class: "long" }, failing, unhealthy + unreachable + maintenance > 1 && h("small", {}, ` and ${unhealthy + unreachable + maintenance - 1} more`)),
       h("td", { class: "long" }, h("span", { class: "clamped", title: tags }, tags)),
     );
   }

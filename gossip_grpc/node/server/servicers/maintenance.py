@@ -1,0 +1,67 @@
+"""Starts and ends maintenance for the DiscoveryService. `node/discovery/maintenance.py` applies it."""
+
+from __future__ import annotations
+
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.model.limits import MAX_TTL
+from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.replica.compatibility import list_outdated_members
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.errors import LimitError, LocalError, NotFoundError, Reason
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Maintenance, StoredMaintenance
+from gossip_grpc.node.discovery import instances, maintenance
+from gossip_grpc.node.discovery.maintenance import MAX_ORDERS, Order
+from gossip_grpc.node.discovery.networks import zone_of
+
+
+def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[Maintenance, int, Record]:
+    """Write an order, and return it with the number of its registered instances and its record.
+
+    Raises:
+        ProtocolError: the order could not take effect, or the node cannot write.
+    """
+    store = engine.store
+    if outdated := [name for name in list_outdated_members(store.members()) if name not in store.leases.down]:
+        raise LocalError(
+            f"{outdated[0]} runs a release without maintenance, and would keep listing the instances; upgrade all "
+            "nodes first",
+            reason=Reason.INCOMPATIBLE_PROTOCOL,
+        )
+    if asked.node_id and asked.node_id not in store.members():
+        raise NotFoundError(
+            f"there is no member {asked.node_id[:80]!r}; `gossip-grpc members` lists them",
+            reason=Reason.MEMBER_NOT_FOUND,
+            field="node_id",
+        )
+    stored = StoredMaintenance()
+    if earlier := _find_orders(store, asked):
+        stored.CopyFrom(earlier[0].stored)
+        stored.maintenance.reason = asked.reason
+    elif len(maintenance.read_orders(store).by_key) >= MAX_ORDERS:
+        raise LimitError(f"{MAX_ORDERS:,} instances and nodes are in maintenance; end some, or name whole nodes")
+    else:
+        node_id = asked.node_id or _locate(store, asked).node_id
+        stored = StoredMaintenance(maintenance=asked, node_id=node_id, zone=zone_of(store, node_id))
+        stored.maintenance.start_time.FromMilliseconds(store.unix_milliseconds(now))
+        stored.instances.extend(map(maintenance.hash_instance, instances.list_at_node(store, asked.node_id, now)))
+    key = maintenance.key_of(stored.maintenance, stored.node_id)
+    record = engine.writes.put(key, stored.SerializeToString(), now, ttl=MAX_TTL)  # the core follows only leases
+    orders, listed = maintenance.read_orders(store), instances.iter_instances(store, asked.service)
+    return stored.maintenance, sum(any(one.key == key for one in orders.find(each)) for _, each in listed), record
+
+
+def end_maintenance(engine: Engine, asked: Maintenance, now: float) -> list[Record]:
+    """Delete the orders for an instance or a node. Two nodes may each have written one."""
+    return engine.writes.apply_batch([], [order.key for order in _find_orders(engine.store, asked)], now)
+
+
+def _find_orders(store: Store, asked: Maintenance) -> list[Order]:
+    orders = maintenance.read_orders(store)
+    found = orders.by_key.values() if asked.node_id else orders.find(_locate(store, asked))
+    return [order for order in found if order.stored.maintenance.node_id == asked.node_id]
+
+
+def _locate(store: Store, asked: Maintenance) -> Instance:
+    """Return the instance as this node lists it. One that is not registered is taken to be in this node's network."""
+    unlisted = Instance(service=asked.service, address=asked.address, port=asked.port, node_id=store.origin.node_id)
+    return instances.find_by_name(store, instances.name_of(instances.key_of(unlisted, ""))) or unlisted

@@ -1,0 +1,129 @@
+"""Maintenance keeps instances out of every lookup, whatever happens to them, until an operator ends it."""
+
+import json
+import time
+
+import pytest
+from click.testing import CliRunner
+
+from gossip_grpc import Node
+from gossip_grpc.cli.root import root
+from gossip_grpc.errors import GossipError, InvalidArgumentError
+from gossip_grpc.node.server.servicers import maintenance
+from tests.node.discovery.test_consumers import ask_dns, ask_http, ports, query
+from tests.support.nodes import agree, blocking_cluster, cluster, config
+from tests.support.processes import DEADLINE
+
+HOST = {"address": "192.0.2.7"}
+
+
+async def test_an_instance_leaves_every_lookup_and_returns():
+    async with cluster(2, dns_listen="127.0.0.1:0") as (a, b):
+
+        async def look_up():
+            records = await ask_dns(b, query("web.service.gossip", "SRV"))
+            return ports(await watch.read(DEADLINE)), ports(await b.resolve("web")), len(records.rr)
+
+        await a.renew("web", 1, **HOST), await a.renew("web", 2, **HOST)
+        await agree(a, b)
+        async with b.watch_service("web") as watch:
+            assert await look_up() == ([1, 2], [1, 2], 2)
+            assert await a.start_maintenance("web", 1, **HOST, reason="new disk") == 1
+            await agree(a, b)
+            assert await look_up() == ([2], [2], 1)
+            first, _ = [one async for one in b.instances()]
+            assert (first.health, first.cause) == ("maintenance", "new disk")
+            assert first.maintenance.started_at == pytest.approx(time.time(), abs=60)
+            labels = 'address="192.0.2.7:1",member="",'
+            [line] = [one for one in (await ask_http(b.http_address, "/metrics")).text.splitlines() if labels in one]
+            assert line.startswith(f'gossip_maintenance_age_seconds{{{labels}reason="new disk"')
+            assert await b.end_maintenance("web", 1, **HOST)
+            assert await look_up() == ([1, 2], [1, 2], 2)
+        assert not await b.end_maintenance("web", 1, **HOST)
+
+
+async def test_it_survives_a_move_a_new_registration_and_a_restart_of_all_nodes(tmp_path):
+    a = Node(config("a", data_dir=str(tmp_path)))
+    async with a, Node(config("b", a)) as b:
+        await b.wait_ready()
+        await b.renew("web", 1, **HOST)
+        await b.start_maintenance("web", 1, **HOST, reason="first")
+        [before] = await b.list_maintenance()
+        await agree(a, b)
+        assert await a.deregister("web", 1, **HOST)
+        assert await a.start_maintenance("web", 1, **HOST, reason="second") == 0
+    async with a:
+        await a.wait_ready()
+        await a.renew("web", 1, **HOST)
+        [after] = await a.list_maintenance("web")
+        assert (await a.resolve("web"), after.reason, after.started_at) == ([], "second", before.started_at)
+        assert await a.list_maintenance("other") == []
+
+
+async def test_a_nodes_maintenance_covers_its_instances_wherever_they_move_and_its_new_ones():
+    async with cluster(2) as (a, b):
+        for node, port in (a, 1), (a, 2), (b, 2), (b, 3):
+            await node.renew("web", port, **HOST, ttl=3600)
+            await agree(a, b)
+        async with b.watch_service("web") as watch:
+            await watch.read(DEADLINE)
+            assert await b.start_maintenance(node_id="n0", reason="kernel") == 1
+            assert ports(await watch.read(DEADLINE)) == [2, 3]
+        await b.renew("web", 1, **HOST), await a.renew("web", 4, **HOST)
+        await b.start_maintenance("web", 3, **HOST, reason="own")
+        await agree(a, b)
+        assert ports(await a.resolve("web")) == [2]
+        assert not await a.end_maintenance("web", 1, **HOST)
+        assert await a.end_maintenance(node_id="n0")
+        assert ports(await a.resolve("web")) == [1, 2, 4]
+
+
+async def test_it_spares_the_same_address_on_another_machine():
+    async with Node(config("a")) as a, Node(config("b", a, advertise="other-host.invalid:7946")) as b:
+        await b.wait_ready()
+        for node in (a, b):
+            await node.renew("agent", 80, address="127.0.0.1", ttl=3600)
+        await agree(a, b)
+        await b.start_maintenance("agent", 80, address="127.0.0.1", reason="why")
+        await agree(a, b)
+        assert not await a.end_maintenance("agent", 80, address="127.0.0.1")
+        assert [len(await node.resolve("agent")) for node in (a, b)] == [1, 0]
+
+
+async def test_a_failing_check_raises_no_alert_during_maintenance(node):
+    await node.renew("web", 1, check="tcp://")
+    assert list(node.registry.unhealthy_instances())
+    await node.start_maintenance("web", 1, reason="stopped")
+    assert not list(node.registry.unhealthy_instances())
+
+
+async def test_an_order_that_cannot_work_is_rejected(node, monkeypatch):
+    for arguments in {"reason": ""}, {"reason": "a\nb"}, {"reason": "a" * 201}, {"reason": "why", "node_id": "a"}:
+        with pytest.raises(InvalidArgumentError):
+            await node.start_maintenance("web", 1, **arguments)
+    with pytest.raises(GossipError, match="no member 'nobody'"):
+        await node.start_maintenance(node_id="nobody", reason="why")
+    monkeypatch.setattr(maintenance, "MAX_ORDERS", 1)
+    for reason in "first", "replaced":
+        await node.start_maintenance("web", 1, reason=reason)
+    with pytest.raises(GossipError, match="are in maintenance"):
+        await node.start_maintenance("web", 2, reason="why")
+
+
+def test_the_commands_show_the_reason_and_its_age():
+    with blocking_cluster(1) as [node]:
+
+        def run(*words):
+            result = CliRunner().invoke(root, ["--address", node.client_address, "service", *words])
+            return result.exit_code, result.output
+
+        node.renew("web", 80)
+        assert "affects 1 instance" in run("maintenance", "start", "web", "80", "--reason", "new disk")[1]
+        assert "no such instance" in run("maintenance", "start", "web", "81", "--reason", "typo")[1]
+        assert "new disk (for " in run("list")[1]
+        assert "0 of 1 healthy, 1 in maintenance" in run("overview")[1]
+        assert "web at 127.0.0.1:81" in run("maintenance", "list")[1]
+        assert json.loads(run("list", "--output", "json")[1])[0]["maintenance"]["reason"] == "new disk"
+        assert [run("resolve", "web")[0], run("maintenance", "end", "web")[0]] == [1, 2]
+        assert [run("maintenance", "end", "web", "80")[0] for _ in range(2)] == [0, 1]
+        assert run("resolve", "web")[0] == 0
