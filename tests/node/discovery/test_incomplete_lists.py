@@ -9,8 +9,11 @@ import pytest
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.client import Check, MemberEvent, MemberEventKind
 from gossip_grpc.client.membership import MemberTransitions
+from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.common import instance_lists
 from gossip_grpc.errors import UnavailableError
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import DiscoveryServiceWatchResponse
+from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from gossip_grpc.node.discovery import completeness
 from tests.node.discovery.test_consumers import RCODE, ask_dns, ask_http, ports, query
 from tests.support.nodes import agree, config, until
@@ -98,6 +101,16 @@ async def test_a_new_template_keeps_its_file_until_the_instance_is_back(monkeypa
             if not options:
                 process.terminate()
             await process.communicate()
+
+
+async def test_a_new_xds_server_awaits_an_instance_whose_first_check_is_pending():
+    catalog, watch = EndpointCatalog(lambda: None), watch_service()
+    healthy = {"service": "web", "port": 1, "health": "INSTANCE_HEALTH_HEALTHY"}
+    unchecked = healthy | {"port": 2, "health": "INSTANCE_HEALTH_UNHEALTHY", "cause": instance_lists.UNCHECKED}
+    for other, is_awaited in (unchecked, True), (unchecked | {"cause": "refused"}, False):
+        catalog.apply_report(watch.read(DiscoveryServiceWatchResponse(instances=[healthy, other])))
+        assert catalog.is_awaiting_instances("web") is is_awaited
+        assert catalog.take_changes() in (None, {"web"})
 
 
 async def test_prometheus_gets_no_list_without_the_instances_of_a_node_that_is_not_back(monkeypatch, tmp_path):

@@ -73,7 +73,7 @@ public final class ServiceWatch extends ResumingStream {
 
   @Override
   void onIdle() {
-    if (periodEnd != null && !missing.isEmpty()) {
+    if (periodEnd != null && published != null && !missing.isEmpty()) {
       publish();
     }
   }
@@ -117,7 +117,9 @@ public final class ServiceWatch extends ResumingStream {
       missingUntil = settledAt.minimum(periodEnd.offset(MAX_SYNC_EXTENSION_SECONDS, SECONDS));
     }
     zoneRanks = response.getZoneRanksMap();
-    publish();
+    if (published != null || response.getReturning() == 0) { // a new watch has no earlier list to fill the gaps
+      publish();
+    }
   }
 
   private void publish() {
