@@ -75,10 +75,11 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
     assert readme == [["dark mode: off", "orders: 1", "checkout: 127.0.0.1:8080"]]
     assert quick_start == [["hello", "5", "['apple', 'pear']"]]
     assert python[0] == ["hello", "10", "['apple', 'pear']", "n0 alive", "n1 alive", "n2 alive"]
+    has_lock = any("client.lock(" in program for *_, program in PROGRAMS)  # this also runs on the last release's pages
     assert python[1:] == [
         ["off", "100", "off 0.0"],
         ["sale"],
-        ["running tonight's job"],
+        *[["running tonight's job"]] * has_lock,
         ["worker left"],
         ["greeting hello"],
         ["deploys/web v1.2.3"],
