@@ -14,11 +14,11 @@ const maxPositionOrigins, maxRecentEvents = 10_000, 10_000
 
 // Subscribe yields CURRENT, and then an EVENT for each event of the topics. A topic that ends in * is a prefix. A failover
 // repeats no event. If events may have been lost, it yields RESET, and CURRENT again. That includes a token that
-// has lost topics. It ends like WatchPrefix.
+// has lost some topics. It ends like WatchPrefix.
 func (c *Client) Subscribe(ctx context.Context, topics ...string) iter.Seq2[*gossipv1.EventServiceSubscribeResponse, error] {
 	return func(yield func(*gossipv1.EventServiceSubscribeResponse, error) bool) {
 		request := &gossipv1.EventServiceSubscribeRequest{Topics: topics, ReportPosition: true, AllowBatches: true, ReportSync: true}
-		guard, isAllowed := new(watchdog), false
+		guard := new(watchdog)
 		seen := &position{sequences: map[origin]uint64{}, recent: map[eventName]bool{}}
 		err := c.keepStreaming(ctx, "subscription", request, func(ctx context.Context, l *link, onResponse func()) error {
 			if request.ResumeToken != "" {
@@ -26,16 +26,11 @@ func (c *Client) Subscribe(ctx context.Context, topics ...string) iter.Seq2[*gos
 			}
 			hasResponse := false
 			for response, err := range unbatch(guardResponses(ctx, l, guard, gossipv1.NewEventServiceClient(l.conn).Subscribe, request)) {
-				if err != nil && isAllowed && !hasResponse && Reason(err) == "PERMISSION_DENIED" {
-					if isAllowed = false; !yield(describeGap(err), nil) {
-						break
-					}
-				}
 				if err != nil {
-					return err
+					return markDenial(err, !hasResponse)
 				}
 				onResponse()
-				isAllowed, hasResponse = true, true
+				hasResponse = true
 				request.ResumeToken = cmp.Or(response.ResumeToken, request.ResumeToken)
 				if seen.advance(response) && !yield(response, nil) {
 					break
@@ -46,14 +41,6 @@ func (c *Client) Subscribe(ctx context.Context, topics ...string) iter.Seq2[*gos
 		if err != nil && ctx.Err() == nil {
 			yield(nil, err)
 		}
-	}
-}
-
-func describeGap(cause error) *gossipv1.EventServiceSubscribeResponse {
-	return &gossipv1.EventServiceSubscribeResponse{
-		Kind:       gossipv1.SubscriptionEventKind_SUBSCRIPTION_EVENT_KIND_RESET,
-		ResetCause: gossipv1.ResetCause_RESET_CAUSE_EVENTS_MAY_BE_LOST,
-		Cause:      cause.Error(),
 	}
 }
 

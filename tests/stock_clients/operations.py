@@ -343,16 +343,16 @@ async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_pa
     await node.kv.put_many({f"flags/{name}/a": "1" for name in ("own", "all", "new")})
     programs = await connect(node.client_address, GOSSIP_TOKEN=OLD_TOKEN)
     mirrors, subscriptions = open_streams(programs, "mirror", "flags/"), open_streams(programs, "subscribe", "flags/*")
-    gaps = open_streams(programs, "gaps", "flags/own/*")
+    gaps, denied = open_streams(programs, "gaps", "flags/*"), open_streams(programs, "gaps", "flags/own/*")
     for names in (["own"], ["own", "all"], ["own"], ["new"]):
-        assert not any(gaps.values())
+        assert not any(denied.values())
         allow(*names)
         await expect_last(mirrors, "current", *(f"flags/{name}/a=1" for name in names))
         await expect_last(
             subscriptions, names[-1], after=lambda last=names[-1]: node.event.publish(f"flags/{last}/a", last)
         )
-    await expect_last(gaps, "gap")  # that subscription has lost all its topics
-    assert {len(items) for items in gaps.values()} == {1}
+    await expect_last(gaps, "gap")
+    await until(lambda: all([one.words[0] for one in items] == ["PERMISSION_DENIED"] for items in denied.values()))
 
 
 async def test_a_watch_ends_with_its_last_prefix_and_a_mirror_waits_for_it(stack, connect, tmp_path, monkeypatch):

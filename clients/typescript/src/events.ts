@@ -1,6 +1,6 @@
 // A subscription that continues at another node without repeating events.
 import { timestampMs } from "@bufbuild/protobuf/wkt";
-import { type CallOptions, createTimeoutError, findDeadline, follow, stream } from "./calls.js";
+import { type CallOptions, createTimeoutError, findDeadline, followUntilDenied, stream } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
 import type { Dot } from "./gen/gossip/v1/common_pb.js";
@@ -159,7 +159,6 @@ async function* receiveEvents(
   const position = new Sequences(MAX_ORIGINS);
   const recent = new Set<string>();
   let resumeToken = "";
-  let isAllowed = false;
 
   /** A publisher's retry at another node is a second event with the same topic and request ID. */
   function isRepeated({ topic, requestId }: { topic: string; requestId: string }): boolean {
@@ -171,25 +170,12 @@ async function* receiveEvents(
     return false;
   }
 
-  async function* subscribeAt(link: Link, signal: AbortSignal) {
+  function subscribeAt(link: Link, signal: AbortSignal) {
     const request = { topics, resumeToken, before: position.list(), reportPosition: true, allowBatches: true };
-    const responses = watchdog.stream(link, EventService.method.subscribe, { ...request, reportSync: true }, signal);
-    let hasResponse = false;
-    try {
-      for await (const response of responses) {
-        [isAllowed, hasResponse] = [true, true];
-        yield response;
-      }
-    } catch (error) {
-      if (isAllowed && !hasResponse && error instanceof GossipError && error.reason === "PERMISSION_DENIED") {
-        isAllowed = false;
-        options.onGap(error.message);
-      }
-      throw error;
-    }
+    return watchdog.stream(link, EventService.method.subscribe, { ...request, reportSync: true }, signal);
   }
 
-  for await (const message of follow(connection, name, options.signal, subscribeAt)) {
+  for await (const message of followUntilDenied(connection, name, options.signal, subscribeAt)) {
     for (const response of message.batch.length ? message.batch : [message]) {
       const { kind, event } = response;
       if (options.signal.aborted) return;

@@ -106,9 +106,6 @@ class AsyncDispatcher(BaseDispatcher):
         pool, cluster = await self._get_pool(), self.connector.cluster
         with self._track_stream(stream, seconds_to_connect) as resumable, pool.count_stream(), ExitStack() as permit:
             while True:
-                if (denial := resumable.take_denial()) is not None:
-                    permit.close()
-                    yield denial
                 step = await _take_next_step(pool, resumable, permit)
                 request = resumable.next_request()
                 if (connection := await self._prepare_attempt(pool, step, resumable, request)) is None:

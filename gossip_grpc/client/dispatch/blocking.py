@@ -106,8 +106,6 @@ class BlockingDispatcher(BaseDispatcher):
         pool, process = self._pools.get(), current_process()
         with self._track_stream(stream, timeout) as resumable:
             while not ending.is_set:
-                if (denial := resumable.take_denial()) is not None:
-                    yield denial
                 request, step = resumable.next_request(), resumable.next_step()
                 if (connection := self._prepare_attempt(pool, step, resumable, request)) is None:
                     continue

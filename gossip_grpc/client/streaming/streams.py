@@ -79,8 +79,6 @@ class ResumableStream(Generic[T]):
         self._was_unreachable = False  # whether `problem` reports a connection error
         self._backoff = 0.0
         self._reset: T | None = None
-        self._denial: T | None = None
-        self._should_report_denial = False
         self._pacer = ReadPacer()
         self._is_repacing = False  # from the reopening until its CURRENT
         self._known_sync: SyncStatus | None = None
@@ -108,11 +106,6 @@ class ResumableStream(Generic[T]):
         self._has_received, self._is_repacing = False, True
         self._start_reconnecting(self._stream.reconnect)
         return True
-
-    def take_denial(self) -> T | None:
-        """Return the RESET that tells a subscriber that it has lost all its topics. The stream keeps trying."""
-        denial, self._denial = self._denial, None
-        return denial
 
     def next_step(self) -> NextStep:
         """Return the next attempt or backoff.
@@ -176,7 +169,6 @@ class ResumableStream(Generic[T]):
         if not self._has_received:
             self.end_overlaps()
             self._has_received, self._was_unreachable = True, False
-            self._should_report_denial = not self._stream.is_snapshot
             self._lost.clear()
             self._connected_at = self._targets.clock()
             self._attempts.on_success(target)
@@ -217,8 +209,9 @@ class ResumableStream(Generic[T]):
             if self._position.is_token_rejected(failure.error):
                 self._reset = self._position.drop_token(f"{target.address} cannot resume from the token")
                 return
-            if failure.error.reason == Reason.PERMISSION_DENIED:
-                self._on_denial(failure.error)
+            # A mirror can say that it is stale, but a loop over a stream would wait forever with old data.
+            if failure.error.reason == Reason.PERMISSION_DENIED and self._stream.waiting is None:
+                raise self._position.with_token(failure.error)
             may_wait = self._retries and self._stream.reconnect and not self.is_reconnecting
             if may_wait and failure.error.reason == Reason.UNAUTHENTICATED:
                 self._start_reconnecting(min(TOKEN_PROPAGATION_TIMEOUT, self._stream.reconnect))
@@ -248,14 +241,6 @@ class ResumableStream(Generic[T]):
             self._backoff = max(self._backoff, failure.retry_after or 0.0)
         self._backoff += self._targets.reserve_slot(RESUME_SPACING)
         self._start_reconnecting(self._stream.reconnect)
-
-    def _on_denial(self, error: GossipError) -> None:
-        """Handle a new call that the token may read nothing of."""
-        # A mirror can say that it is stale, but a loop over a watch would act on old data forever.
-        if self._stream.is_snapshot and self._stream.waiting is None:
-            raise self._position.with_token(error)
-        if self._should_report_denial and self._stream.reset:
-            self._denial, self._should_report_denial = self._stream.reset(str(error)), False
 
     def on_end(self, target: Target) -> bool:
         """Handle a stream that has ended without an error. Return whether it ends for the caller too.

@@ -168,15 +168,18 @@ async def test_a_subscription_gains_a_topic_although_it_loses_another(shared, tm
     assert [one.event.topic for one in messages if one.event] == ["dd-news"]
 
 
-@pytest.mark.parametrize("remaining", ["d-", "other-"])
-async def test_a_subscriber_is_told_of_a_gap_when_it_loses_topics(shared, tmp_path, remaining):
+async def test_a_subscriber_is_told_of_a_gap_when_it_loses_a_topic_and_ends_with_its_last(shared, tmp_path):
     async with (
         AsyncClient(shared[0].client_address, token=TOKENS[Role.READ]) as client,
         client.event.subscribe("b-news", "d-news") as events,
     ):
         assert (await events.read(DEADLINE)).kind == "current"
-        allow(tmp_path, remaining)
+        allow(tmp_path, "d-")
         assert (await events.read(DEADLINE)).reset_cause == "events_may_be_lost"
+        assert (await events.read(DEADLINE)).kind == "current"
+        allow(tmp_path, "other-")
+        with pytest.raises(PermissionDeniedError):
+            await events.read(DEADLINE)
 
 
 @pytest.mark.parametrize("first", ["b-news", "b*"])

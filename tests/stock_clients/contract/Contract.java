@@ -140,7 +140,7 @@ public class Contract {
       case "resolve": return listAddresses(client.resolve(name));
       case "watch": client.watchService(name, instances -> emit.accept(listAddresses(instances)), fail); return null;
       case "subscribe": client.subscribe(name, event -> emit.accept(event.getPayload().getText())); return null;
-      case "gaps": client.subscribe(List.of(name), event -> {}, () -> emit.accept("gap")); return null;
+      case "gaps": client.subscribe(List.of(name), event -> {}, () -> emit.accept("gap"), fail); return null;
       case "mirror": followMirror(client.mirror(name), emit); return null;
       default: throw new IllegalArgumentException(verb + " is no verb of the contract");
     }

@@ -126,7 +126,7 @@ const verbs: Record<string, Verb> = {
     const gaps = new PassThrough({ objectMode: true });
     void (async () => {
       for await (const _ of client.subscribe(topic, { onReady: none, onGap: () => gaps.write(["gap"]) }));
-    })();
+    })().catch((error) => gaps.destroy(error));
     return gaps;
   },
   async *subscribe([topic]) {
