@@ -59,7 +59,7 @@ async def run(program: str) -> list[str]:
 @pytest.mark.long
 async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setenv("TMPDIR", str(tmp_path))  # for the worker's slot
-    async with cluster(3) as nodes:
+    async with cluster(3, "--initial-voters=n0,n1,n2") as nodes:
         shown = ("127.0.0.1:7947", "127.0.0.1:8947", "127.0.0.1:9947")
         real = {address: node.client_address for address, node in zip(shown, nodes, strict=True)}
         real["127.0.0.1:7946"] = nodes[0].peer_address
