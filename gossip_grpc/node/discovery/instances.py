@@ -346,7 +346,7 @@ def list_at_node(store: Store, node_id: str, now: float) -> list[discovery_pb2.I
     member = store.members().get(node_id)
     found = []
     for record in [] if member is None else store.leases.bound_to(member.origin, now):
-        if isinstance(record.slot, str) and (instance := instance_of(store, record)) is not None:
+        if str(record.slot).startswith(PREFIX) and (instance := instance_of(store, record)) is not None:
             records = _describe_valid_records(store, store.leases.find_instance_records(record.slot))
             if any(one.record is record and not is_leftover(one, records) for one in records):
                 found.append(instance)

@@ -149,6 +149,16 @@ async def test_a_fence_lists_only_the_holders_of_its_record(monkeypatch):
         assert list(fences.read_fence(b.engine.store, key).holders) == [merge.identify_holder("worker 4")]
 
 
+async def test_a_full_store_still_deregisters_at_another_node(monkeypatch):
+    async with cluster(2) as (a, b):
+        await a.renew("web", 80, ttl=3600)
+        await agree(a, b)
+        monkeypatch.setattr(b.engine.writes, "_max_records", 0)
+        monkeypatch.setattr(b.engine.writes, "_reserves", {})
+        assert await b.deregister("web", 80)
+        assert listed(b) == "gone"
+
+
 async def test_deregistering_writes_no_key_of_another_node(monkeypatch):
     async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
         monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)

@@ -130,6 +130,18 @@ async def test_branches_keep_their_instances_at_the_same_private_address_apart(s
     assert [await find_zones(node) for node in (hub, left)] == [["left"], ["left"]]
 
 
+async def test_maintenance_spares_the_same_private_address_at_another_branch(sites):
+    _, left, right = sites
+    printer = {"service": "printer", "port": 631, "address": "192.168.1.10"}
+    await right.renew(**printer, ttl=3600)
+    await agree(*sites)
+    assert await left.start_maintenance(**printer, reason="toner") == 0
+    await left.renew(**printer, ttl=3600)
+    await agree(*sites)
+    assert [len(await node.resolve("printer")) for node in (left, right)] == [0, 1]
+    assert [await node.end_maintenance(**printer) for node in (right, left)] == [False, True]
+
+
 async def test_a_public_address_is_one_instance_at_all_sites(sites):
     _, left, right = sites
     await left.renew("web", 443, address="8.8.8.8", ttl=3600)  # it has no check, so nothing dials it

@@ -63,6 +63,16 @@ async def test_unhealthy_services_come_first_and_show_in_every_view(page, node):
     await page.get_by_text("2 services, 11 instances").wait_for()
 
 
+async def test_an_instance_in_maintenance_shows_the_reason_and_its_age(page, node):
+    await node.renew("web", 1, ttl=3_600)
+    await node.start_maintenance("web", 1, reason="new disk")
+    await page.goto(f"http://{node.http_address}/#services")
+    await page.get_by_text("1 service, 1 instance, 1 in maintenance").wait_for()
+    await page.get_by_role("link", name="web", exact=True).click()
+    await page.get_by_role("cell", name="maintenance", exact=True).wait_for()
+    assert (await page.locator("tbody td.long").first.inner_text()).startswith("new disk (for ")
+
+
 async def test_members_are_grouped_by_zone_and_found_by_a_substring(page):
     async with (
         Node(config("db-1", zone="west")) as node,

@@ -11,7 +11,7 @@ from gossip_grpc.errors import LimitError, LocalError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Maintenance, StoredMaintenance
 from gossip_grpc.node.discovery import instances, maintenance
 from gossip_grpc.node.discovery.maintenance import MAX_ORDERS, Order
-from gossip_grpc.node.discovery.networks import zone_of
+from gossip_grpc.node.discovery.networks import is_same_machine, zone_of
 
 
 def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[Maintenance, int, Record]:
@@ -62,6 +62,8 @@ def _find_orders(store: Store, asked: Maintenance) -> list[Order]:
 
 
 def _locate(store: Store, asked: Maintenance) -> Instance:
-    """Return the instance as this node lists it. One that is not registered is taken to be in this node's network."""
-    unlisted = Instance(service=asked.service, address=asked.address, port=asked.port, node_id=store.origin.node_id)
-    return instances.find_by_name(store, instances.name_of(instances.key_of(unlisted, ""))) or unlisted
+    """Return the instance that an address means at this node, with this node's ID if it is not registered."""
+    own = store.origin.node_id
+    unlisted = Instance(service=asked.service, address=asked.address, port=asked.port, node_id=own)
+    listed = instances.find_by_name(store, instances.name_of(instances.key_of(unlisted, own)))
+    return listed if listed is not None and is_same_machine(store, asked.address, listed.node_id, own) else unlisted
