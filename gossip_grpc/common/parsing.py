@@ -246,7 +246,7 @@ def has_controls(text: str) -> bool:
 
 def escape_controls(text: str) -> str:
     """Escape control characters as `printf %b` reads them, so that a terminal does not interpret them."""
-    if text.isprintable():  # several times faster than the search
+    if text.isascii() and text.isprintable():  # several times faster than the search
         return text
 
     def escape(found: re.Match[str]) -> str:
@@ -257,7 +257,7 @@ def escape_controls(text: str) -> str:
 
 def escape_json_controls(document: str) -> str:
     """Escape the control characters that JSON of one line may have, which some readers take for the end of a line."""
-    return document if document.isprintable() else CONTROLS.sub(_escape_for_json, document)
+    return document if document.isascii() and document.isprintable() else CONTROLS.sub(_escape_for_json, document)
 
 
 def _escape_for_json(found: re.Match[str]) -> str:
