@@ -15,6 +15,7 @@ from itertools import count
 from typing import Any, Protocol
 
 import grpc
+from google.protobuf.duration_pb2 import Duration
 
 from bench.peers import programs, servers
 from bench.peers.etcd_client import EtcdClient
@@ -56,14 +57,14 @@ class _StockClient:
         await self._kv.Get(kv_pb2.KeyValueServiceGetRequest(key=key, linearizable=True), timeout=10)
 
     async def lock(self, name: str, ttl: int) -> Callable[[], Awaitable[object]]:
-        request = lock_pb2.LockServiceLockRequest(name=name, holder=secrets.token_hex(8), ttl={"seconds": ttl})
+        request = lock_pb2.LockServiceLockRequest(name=name, holder=secrets.token_hex(8), ttl=Duration(seconds=ttl))
         while True:
             try:
                 token = (await self._locks.Lock(request, timeout=10)).hold.token
             except grpc.aio.AioRpcError as error:
                 if error.code() is not grpc.StatusCode.ABORTED:
                     raise
-                wait = lock_pb2.LockServiceGetLockRequest(name=name, wait={"seconds": 30})
+                wait = lock_pb2.LockServiceGetLockRequest(name=name, wait=Duration(seconds=30))
                 while hold := (await self._locks.GetLock(wait)).hold.token:
                     wait.after_token = hold
             else:

@@ -45,3 +45,9 @@ def test_an_address_variable_without_an_address_is_rejected(monkeypatch: pytest.
 def test_a_client_argument_of_the_wrong_type_is_named(name: str, value: Any) -> None:
     with pytest.raises(InvalidArgumentError, match=name):
         Client(**{name: value})
+
+
+async def test_empty_tags_do_not_select_all_members():
+    async with Node(config()) as node:
+        with pytest.raises(InvalidArgumentError, match="tags is empty"):
+            await node.members(tags={})

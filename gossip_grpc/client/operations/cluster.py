@@ -82,6 +82,8 @@ def list_members(
     """
     numbers = _status_numbers(statuses)
     zone = None if zone is None else checked.check_text("zone", zone)
+    if tags is not None and not tags:
+        raise checked.invalid_argument("tags", "is empty; name at least one tag, or pass None to list all")
     tags = checked.check_tags(tags or {})
     return paged_call(
         lambda stubs: stubs.cluster.ListMembers,

@@ -62,6 +62,9 @@ HANDLER_VARIABLES = (
 _TAGS_HEADER = re.compile(r"""^[ \t]*\[[ \t]*["']?tags["']?[ \t]*\]""", re.MULTILINE)
 """TOML makes every later line a tag, also a setting that was appended to the file."""
 
+_CLIENT_GUARDS = ("access_file", "client_tls_ca")
+"""The settings for which an empty variable is an error, because the node would admit more clients than intended."""
+
 _SERVICE_LINK = re.compile(
     r"""GOSSIP_(.+_)?(
         SERVICE_(HOST|PORT(_\w+)?)=.*                # Kubernetes: of each Service in the namespace
@@ -241,6 +244,11 @@ def load(
     suspicious = [*collected.suspicious, *_replace_missing_engine(values, sources)]
     for name, value in (arguments or {}).items():
         set_value(name, "argument", value, SETTINGS[name].rule.check)
+    problems += [
+        f"{name} (environment {variable}): it is empty; name a file, or unset the variable"
+        for name in _CLIENT_GUARDS
+        if (variable := PREFIX + name.upper()) in environ and not values[name] and name not in collected.invalid
+    ]
     problems += ineffective.list_misspelled_variables(environ, SETTINGS)
     problems += ineffective.list_misplaced_settings(below_tags, f"file {path}", values)
     _drop_overridden_storage(values, sources)

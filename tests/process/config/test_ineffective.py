@@ -160,3 +160,9 @@ async def test_a_node_warns_of_the_access_file_at_its_start_and_at_a_reload(tmp_
         file.write_text(READER + f"kv = {[f'second/{number}*' for number in range(25)]}")
         await until(lambda: "5 more warnings" in caplog.text)
     assert caplog.text.count("second/") == MAX_WARNINGS
+
+
+@pytest.mark.parametrize("variable", ["GOSSIP_ACCESS_FILE", "GOSSIP_CLIENT_TLS_CA"])
+def test_an_empty_variable_does_not_open_the_node(variable):
+    with pytest.raises(ConfigError, match=f"{variable}.: it is empty"):
+        load(flags={}, environ={variable: ""}, file=None)
