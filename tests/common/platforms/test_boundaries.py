@@ -46,7 +46,7 @@ def uses_the_locale(node: ast.AST) -> bool:
     keywords = {keyword.arg: getattr(keyword.value, "value", None) for keyword in node.keywords}
     words = [*(getattr(argument, "value", None) for argument in node.args), keywords.get("mode")]
     mode = next((word for word in words if isinstance(word, str) and re.fullmatch("[rwxa][bt+]*", word)), "")
-    if keywords.get("encoding") == "utf-8" or "b" in mode:
+    if keywords.get("encoding") in ("utf-8", "utf-8-sig") or "b" in mode:
         return False
     if name in ("read_text", "write_text"):
         return bool(isinstance(node.func, ast.Attribute) and owner != "input_files")

@@ -19,6 +19,7 @@ from gossip_grpc import (
     testing,
 )
 from gossip_grpc.client.operations.locks import wait_for_change
+from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.node.server.conditions import admission
@@ -70,7 +71,7 @@ async def test_other_clients_see_who_holds_a_lock_and_cannot_take_it(nodes):
 
 
 async def test_a_listing_has_several_pages(monkeypatch):
-    monkeypatch.setattr(locks, "MAX_LISTED_LOCKS", 2)
+    monkeypatch.setattr(Limits, "page_size", lambda *_: 2)
     async with Node(config()) as node, node.lock("a"), node.lock("b"), node.lock("c"):
         assert [one.name for one in await node.locks()] == ["a", "b", "c"]
 

@@ -10,8 +10,10 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from gossip_grpc import Node
+from gossip_grpc.client.operations.locks import acquire_lock
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.members.directory import PeerDirectory
+from gossip_grpc.gen.gossip.v1 import lock_pb2
 from gossip_grpc.node.server import page_tokens
 from gossip_grpc.node.server.transport.listeners import CLIENT_SERVICES
 from tests.cli.test_unsynced_node import without_seeds
@@ -66,8 +68,11 @@ async def write_everything(node):
 
 @pytest.mark.parametrize("name", PAGED)
 async def test_a_listing_continues_at_a_peer_but_not_at_an_empty_node(name) -> None:
-    async with cluster(2, history_prefixes="*") as (a, b), Node(config("empty", history_prefixes="*")) as empty:
+    site = cluster(2, has_voters=True, history_prefixes="*")
+    async with site as (a, b), Node(config("empty", history_prefixes="*")) as empty:
         await write_everything(a)
+        for lock in "ab":
+            await a.run(acquire_lock(lock_pb2.LockServiceLockRequest(name=lock, holder="a", ttl={"seconds": 60}), 30))
         await agree(a, b)
         await b.kv.put_many(dict.fromkeys("bc", "displaces a write of a"))
         await agree(a, b)

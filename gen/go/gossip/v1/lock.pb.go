@@ -450,7 +450,7 @@ type LockServiceListLocksRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// Only the locks whose names begin with this. Empty: all.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
-	// Maximum holds per page. Default and maximum: 1,000.
+	// Maximum holds per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB.
 	PageSize int32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
 	// The previous page's `next_page_token`, for the same prefix. Empty for the first page.
 	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
