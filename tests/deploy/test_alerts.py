@@ -293,7 +293,7 @@ WEEK: dict[str, Event] = {
     ),
     "a node is nearly full": Event(
         at(2, lambda _: {'gossip_records{state="live"}': 90}),
-        {"GossipRecordsNearLimit": (390, "n2 (10.0.0.2:7948) holds 90% of the records that it may")},
+        {"GossipRecordsNearLimit": (390, "n2 (10.0.0.2:7948) holds 90% of the data that it may")},
     ),
     "work fails": Event(
         at(2, lambda _: {'gossip_work_failures_total{work="housekeeping"}': 1}),

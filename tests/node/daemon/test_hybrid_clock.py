@@ -9,6 +9,7 @@ import subprocess
 import sys
 import time
 from contextlib import AsyncExitStack
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -118,4 +119,6 @@ async def test_kv_get_shows_when_and_where_a_value_was_written() -> None:
         ]
         shown = await asyncio.to_thread(subprocess.check_output, command, text=True)
     rows = [" ".join(line.split()) for line in shown.splitlines()]
-    assert rows[:3] == ["value off", "written by a", time.strftime("written at %F %T %z", time.localtime(written_at))]
+    assert rows[:2] == ["value off", "written by a"]
+    shown_at = datetime.fromisoformat(rows[2].removeprefix("written at "))
+    assert shown_at == datetime.fromtimestamp(int(written_at), UTC)

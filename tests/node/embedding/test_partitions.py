@@ -4,19 +4,31 @@ import time
 
 import pytest
 
+from gossip_grpc import UnavailableError
 from gossip_grpc.testing import cluster, partition
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("sites", [(), ("office", "office", "branch")])
-def test_each_side_decides_for_itself_and_the_later_write_wins(sites):
-    with cluster(3, sites=sites) as (first, second, third):
+def test_only_the_majority_decides_and_the_later_put_wins():
+    with cluster(3) as (first, second, third):
         with partition([first, second], [third]):
             second.kv.create("login", "ann")
-            third.kv.create("login", "bob")
-            assert first.kv.get("login").value == "ann"
+            with pytest.raises(UnavailableError, match="nothing was changed"):
+                third.kv.create("login", "bob")
+            second.kv.put("phone", "ann's")
+            third.kv.put("phone", "bob's")
             assert third.status().only_at_node.count == 1
-        assert {node.kv.get("login").value for node in (first, second, third)} == {"bob"}
+        for node in first, second, third:
+            assert (node.kv.get("login").value, node.kv.get("phone").value) == ("ann", "bob's")
+
+
+@pytest.mark.long
+def test_each_site_decides_its_own_keys_while_it_is_offline():
+    with cluster(3, sites=("office", "office", "branch")) as (first, second, third):
+        with partition([first, second], [third]):
+            second.kv.create("office/login", "ann")
+            third.kv.create("branch/login", "bob")
+        assert [entry.value for entry in first.kv.list()] == ["bob", "ann"]
 
 
 def test_the_sides_must_name_every_node():

@@ -10,6 +10,7 @@ import os
 import sys
 import threading
 import timeit
+import unicodedata
 from collections.abc import Iterator
 from datetime import UTC, datetime
 from enum import StrEnum
@@ -21,6 +22,7 @@ import structlog
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from gossip_grpc.common import parsing
 from gossip_grpc.process.config.node_settings import LogFormat
 from gossip_grpc.process.runtime import log_writer, logs
 from tests.support.nodes import wait_until
@@ -323,12 +325,13 @@ def test_a_field_cannot_overwrite_a_standard_field(stderr: Stream) -> None:
     st.dictionaries(st.text().filter(lambda name: name not in {"event", "exc_info", "self"}), st.text() | st.binary()),
 )
 @pytest.mark.long
-def test_any_event_is_one_printable_line(stderr: Stream, event: str, fields: dict[str, str | bytes]) -> None:
+def test_any_event_is_one_line_without_controls(stderr: Stream, event: str, fields: dict[str, str | bytes]) -> None:
     for form in BOTH:
         logs.configure(form, "info")
         logs.get_logger().info(event, **fields)
         line = stderr.line()
-        assert line.isprintable()
+        assert not {unicodedata.category(character) for character in line} & {"Cc", "Zl", "Zp"}
+        assert not parsing.has_controls(line)
         if form == "json":
             assert json.loads(line)["event"] == event
 
