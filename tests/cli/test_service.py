@@ -75,6 +75,7 @@ async def test_instances_are_listed_resolved_and_removed(node: Node) -> None:
         "health": "healthy",
         "cause": "",
         "ttl_seconds": 3600.0,
+        "maintenance": None,
         "node_id": "a",
         "zone": "",
     }
@@ -251,5 +252,5 @@ async def test_the_overview_has_one_row_for_each_service_with_the_unhealthy_ones
     assert rows[1][2].split()[:5] == ["1", "of", "2", "healthy", "127.0.0.1:1:"]
     assert rows[2][2].startswith("1 of 2 healthy, 1 draining")
     last = json.loads((await command(node, "overview", "--output", "json")).stdout)[-1]
-    counts = {"instances": 2, "healthy": 1, "unhealthy": 0, "draining": 1, "unreachable": 0}
+    counts = {"instances": 2, "healthy": 1, "unhealthy": 0, "draining": 1, "unreachable": 0, "maintenance": 0}
     assert last == {"service": "api", **counts, "cause": ""}
