@@ -167,7 +167,12 @@ def can_fail_over(store: Store, record: Record) -> bool:
 
 def describe_records(store: Store, records: Iterable[Record]) -> list[NodeRecord]:
     """Return the valid ones of an instance's records that are not foreign, in the form that `merge.py` takes."""
-    return _describe_valid_records(store, (record for record in records if not is_foreign(store, record)))
+    return _without_foreign(store, _describe_valid_records(store, records))
+
+
+def _without_foreign(store: Store, valid: list[NodeRecord]) -> list[NodeRecord]:
+    address, own = valid[0].record.slot.split("/")[2] if valid else "", store.origin.node_id
+    return [one for one in valid if is_same_machine(store, address, one.record.origin.node_id, own)]
 
 
 def is_foreign(store: Store, record: Record) -> bool:
@@ -369,8 +374,8 @@ def _iter_merged(store: Store, prefix: str, last: str | None) -> Iterator[tuple[
         records = _get_records(store, keys)
         if len(records) > 1:
             records = [record for record in records if _HOLDER_MARK not in record.slot]
-        if len(records) > 1 and (valid := describe_records(store, records) or _describe_valid_records(store, records)):
-            records = [merge_records(valid).record]
+        if len(records) > 1 and (valid := _describe_valid_records(store, records)):
+            records = [merge_records(_without_foreign(store, valid) or valid).record]
         if records and (instance := instance_of(store, records[0])) is not None:
             yield f"{name}/{_AFTER_NODES}", instance
 

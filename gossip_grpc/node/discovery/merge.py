@@ -71,11 +71,11 @@ def list_holders(holders: Collection[int]) -> list[int]:
 
 def merge_records(records: Collection[NodeRecord]) -> NodeRecord:
     """Return the record that defines an instance. Its health comes from a check, if any holder has one."""
-    records = [one for one in records if not any(defers_to(one, other) for other in records)]
-    return max(
-        (one for one in records if not is_leftover(one, records)),
-        key=lambda one: (not one.is_draining, one.is_attended, one.is_checked, one.version),
-    )
+    records = [one for one in records if not (one.is_unverified and any(defers_to(one, other) for other in records))]
+    ranked = sorted(records, key=lambda one: (not one.is_draining, one.is_attended, one.is_checked, one.version))
+    while is_leftover(best := ranked.pop(), records):
+        pass
+    return best
 
 
 def defers_to(one: NodeRecord, other: NodeRecord) -> bool:
@@ -88,4 +88,5 @@ def defers_to(one: NodeRecord, other: NodeRecord) -> bool:
 
 def is_leftover(one: NodeRecord, records: Collection[NodeRecord]) -> bool:
     """Whether other records speak for all holders of a record. That is never true of all records."""
-    return all(any(other.supersedes(one, holder) for other in records) for holder in one.stamps)
+    others = [other for other in records if other is not one]
+    return all(any(other.supersedes(one, holder) for other in others) for holder in one.stamps)

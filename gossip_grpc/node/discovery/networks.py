@@ -15,15 +15,16 @@ from gossip_grpc.process.config.addresses import Address
 
 def is_same_machine(store: Store, address: str, first: str, second: str, first_zone: str | None = None) -> bool:
     """Whether an address means the same at two nodes. `first_zone` places a node that may no longer be a member."""
-    (is_loopback, is_global), members = _classify_address(address), store.members()
-    if first == second or is_global:
+    if first == second:
         return True
+    is_loopback, is_global = _classify_address(address)
     if is_loopback:
+        members = store.members()
         hosts = [
             member_of(members[name]).peer_address.rpartition(":")[0] for name in (first, second) if name in members
         ]
         return len({"" if Address(host.strip("[]"), 0).is_loopback else host for host in hosts}) <= 1
-    if store.leases.shares_network(first) and store.leases.shares_network(second):
+    if is_global or (store.leases.shares_network(first) and store.leases.shares_network(second)):
         return True
     return first_zone == zone_of(store, second)
 
