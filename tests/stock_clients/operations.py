@@ -233,7 +233,7 @@ async def test_a_graceful_stop_under_load_fails_no_call(start_node, commands, en
 
 
 async def test_the_updates_of_one_client_take_turns_and_may_be_nested(stack, connect):
-    nodes = await stack.enter_async_context(cluster(3))
+    nodes = await stack.enter_async_context(cluster(3, has_voters=True))
     for program in await connect(nodes[2].client_address):
         attempts = await asyncio.gather(*(program.call("append", program, number) for number in range(40)))
         assert sum(int(count) for [count] in attempts) <= 80, program

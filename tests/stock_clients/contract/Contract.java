@@ -45,10 +45,10 @@ public class Contract {
 
   /** Loads the classes of a connection. On a busy machine that takes so long that the client would give up on its first address. */
   static void warmUp() {
-    try (var client = GossipClient.connect().withTimeout(Duration.ofMillis(500))) {
+    try (var client = GossipClient.connect()) {
       for (boolean isConnecting = true; isConnecting; ) {
         try {
-          client.get("warm-up");
+          client.withTimeout(Duration.ofMillis(500)).get("warm-up");
           return;
         } catch (GossipException error) {
           isConnecting = error.getMessage().contains("does not respond");
