@@ -30,10 +30,12 @@ public class Contract {
   static final Map<String, Semaphore> gates = new ConcurrentHashMap<>();
   static final Map<String, HeldLock> holds = new ConcurrentHashMap<>();
   static volatile Mirror lastMirror;
+  static volatile GossipClient owner; // a request has only a view, which closes nothing
 
   public static void main(String[] args) throws IOException {
     warmUp();
     try (var client = GossipClient.connect()) {
+      owner = client;
       System.out.println("ready");
       new BufferedReader(new InputStreamReader(System.in, UTF_8)).lines().forEach(line -> {
         var thread = new Thread(() -> respond(client, line.replace("''", "").split(" ", -1)));
@@ -129,7 +131,7 @@ public class Contract {
       case "list": return client.list(name).map(Entry::getKey).collect(joining(" "));
       case "counter": return String.valueOf(client.getCounter(name));
       case "drain": registrations.get(arguments.get(2)).drain(Duration.ZERO); return "";
-      case "close": client.close(); return "";
+      case "close": owner.close(); return "";
       case "proceed": gates.get(name).release(); return "";
       case "sell": sell(client, name, arguments.get(1), emit); return null;
       case "keys": client.watch(name, change -> emit.accept(change.key() + "=" + change.text().orElse("")), fail); return null;
