@@ -106,7 +106,7 @@ def list_(settings: SharedOptions, name: str | None) -> None:
       gossip-grpc service maintenance list
     """
     with settings.client() as client:
-        found = client.list_maintenance(name)
+        found = list(client.list_maintenance(name))
     if settings.json:
         show.as_json_array(map(asdict, found))
     else:

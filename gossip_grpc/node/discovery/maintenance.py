@@ -28,7 +28,7 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
 from gossip_grpc.node.discovery.networks import is_same_machine
 
 MAX_ORDERS = 2_000
-"""Instances and nodes in maintenance. All of them fit into one response."""
+"""Instances and nodes in maintenance. Each node decodes all orders whenever one changes."""
 
 MAX_REASON_LENGTH = 200
 

@@ -270,7 +270,8 @@ def use_new_fields(node):
     instance = {"service": "new", "address": "127.0.0.1", "port": 1}
     for name, target in ("instance", instance), ("node", {"node_id": node.node_id}):
         node.call("DiscoveryService.StartMaintenance", name, **target, reason="why", session=session)
-        node.call("DiscoveryService.ListMaintenance", name, service="new", session=session)
+    read_two_pages(node, "DiscoveryService.ListMaintenance", service="new", session=session)
+    for name, target in ("instance", instance), ("node", {"node_id": node.node_id}):
         node.call("DiscoveryService.EndMaintenance", name, **target, session=session)
 
 

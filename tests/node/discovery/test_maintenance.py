@@ -48,16 +48,16 @@ async def test_it_survives_a_move_a_new_registration_and_a_restart_of_all_nodes(
         await b.wait_ready()
         await b.renew("web", 1, **HOST)
         await b.start_maintenance("web", 1, **HOST, reason="first")
-        [before] = await b.list_maintenance()
+        [before] = [one async for one in b.list_maintenance()]
         await agree(a, b)
         assert await a.deregister("web", 1, **HOST)
         assert await a.start_maintenance("web", 1, **HOST, reason="second") == 0
     async with a:
         await a.wait_ready()
         await a.renew("web", 1, **HOST)
-        [after] = await a.list_maintenance("web")
+        [after] = [one async for one in a.list_maintenance("web")]
         assert (await a.resolve("web"), after.reason, after.started_at) == ([], "second", before.started_at)
-        assert await a.list_maintenance("other") == []
+        assert [one async for one in a.list_maintenance("other")] == []
 
 
 async def test_a_nodes_maintenance_covers_its_instances_wherever_they_move_and_its_new_ones():

@@ -64,6 +64,7 @@ async def write_everything(node):
         await node.counter.add(name, 1, window=YEAR)
         await node.set.add(name, "x", "y")
         await node.renew(name, 80, ttl=600)
+        await node.start_maintenance(name, 81, reason="why")
 
 
 @pytest.mark.parametrize("name", PAGED)

@@ -48,6 +48,7 @@ async def write_everything(node: Node, names: list[str]) -> None:
         await node.counter.add(name, 1, window=31_536_000)
         await node.set.add(name, "element")
         await node.renew(name, 80, ttl=600)
+        await node.start_maintenance(name, 81, reason="why")
         await node.run(acquire_lock(lock_pb2.LockServiceLockRequest(name=name, holder="test", ttl={"seconds": 60}), 30))
 
 

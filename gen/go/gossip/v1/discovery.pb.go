@@ -2325,7 +2325,11 @@ type DiscoveryServiceListMaintenanceRequest struct {
 	// Only the instances of this service, and the nodes. Empty for all services.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
 	// The response reflects at least the writes that this session has seen, as in Resolve.
-	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// As in List.
+	PageSize int32 `protobuf:"varint,3,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// As in List.
+	PageToken     string `protobuf:"bytes,4,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2374,11 +2378,27 @@ func (x *DiscoveryServiceListMaintenanceRequest) GetSession() *Session {
 	return nil
 }
 
+func (x *DiscoveryServiceListMaintenanceRequest) GetPageSize() int32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *DiscoveryServiceListMaintenanceRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
 // Response of ListMaintenance.
 type DiscoveryServiceListMaintenanceResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The instances, and then the nodes, in order of their names.
 	Maintenances []*Maintenance `protobuf:"bytes,1,rep,name=maintenances,proto3" json:"maintenances,omitempty"`
+	// The token for the next page. Empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// The node's sync state. Unless `has_synced` is true, some may be missing because the node does not know them.
 	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
 	unknownFields protoimpl.UnknownFields
@@ -2420,6 +2440,13 @@ func (x *DiscoveryServiceListMaintenanceResponse) GetMaintenances() []*Maintenan
 		return x.Maintenances
 	}
 	return nil
+}
+
+func (x *DiscoveryServiceListMaintenanceResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
 }
 
 func (x *DiscoveryServiceListMaintenanceResponse) GetSync() *SyncState {
@@ -2605,12 +2632,16 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\asession\x18\x05 \x01(\v2\x12.gossip.v1.SessionR\asession\"l\n" +
 	"&DiscoveryServiceEndMaintenanceResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"p\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xac\x01\n" +
 	"&DiscoveryServiceListMaintenanceRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x8f\x01\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1b\n" +
+	"\tpage_size\x18\x03 \x01(\x05R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x04 \x01(\tR\tpageToken\"\xb7\x01\n" +
 	"'DiscoveryServiceListMaintenanceResponse\x12:\n" +
-	"\fmaintenances\x18\x01 \x03(\v2\x16.gossip.v1.MaintenanceR\fmaintenances\x12(\n" +
+	"\fmaintenances\x18\x01 \x03(\v2\x16.gossip.v1.MaintenanceR\fmaintenances\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xcd\x01\n" +
 	"\x0eInstanceHealth\x12\x1f\n" +
 	"\x1bINSTANCE_HEALTH_UNSPECIFIED\x10\x00\x12\x1b\n" +

@@ -78,7 +78,7 @@ type DiscoveryServiceClient interface {
 	StartMaintenance(ctx context.Context, in *DiscoveryServiceStartMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceStartMaintenanceResponse, error)
 	// Ends the maintenance of an instance, or that of a node. Neither ends the other.
 	EndMaintenance(ctx context.Context, in *DiscoveryServiceEndMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceEndMaintenanceResponse, error)
-	// Lists the instances and nodes that are in maintenance, including those that are not running.
+	// Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time.
 	ListMaintenance(ctx context.Context, in *DiscoveryServiceListMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceListMaintenanceResponse, error)
 }
 
@@ -255,7 +255,7 @@ type DiscoveryServiceServer interface {
 	StartMaintenance(context.Context, *DiscoveryServiceStartMaintenanceRequest) (*DiscoveryServiceStartMaintenanceResponse, error)
 	// Ends the maintenance of an instance, or that of a node. Neither ends the other.
 	EndMaintenance(context.Context, *DiscoveryServiceEndMaintenanceRequest) (*DiscoveryServiceEndMaintenanceResponse, error)
-	// Lists the instances and nodes that are in maintenance, including those that are not running.
+	// Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time.
 	ListMaintenance(context.Context, *DiscoveryServiceListMaintenanceRequest) (*DiscoveryServiceListMaintenanceResponse, error)
 	mustEmbedUnimplementedDiscoveryServiceServer()
 }

@@ -1211,8 +1211,14 @@ class DiscoveryServiceListMaintenanceRequest(google.protobuf.message.Message):
 
     SERVICE_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    PAGE_SIZE_FIELD_NUMBER: builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: builtins.int
     service: builtins.str
     """Only the instances of this service, and the nodes. Empty for all services."""
+    page_size: builtins.int
+    """As in List."""
+    page_token: builtins.str
+    """As in List."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Resolve."""
@@ -1222,9 +1228,11 @@ class DiscoveryServiceListMaintenanceRequest(google.protobuf.message.Message):
         *,
         service: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        page_size: builtins.int = ...,
+        page_token: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["service", b"service", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]) -> None: ...
 
 global___DiscoveryServiceListMaintenanceRequest = DiscoveryServiceListMaintenanceRequest
 
@@ -1235,7 +1243,10 @@ class DiscoveryServiceListMaintenanceResponse(google.protobuf.message.Message):
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
 
     MAINTENANCES_FIELD_NUMBER: builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SYNC_FIELD_NUMBER: builtins.int
+    next_page_token: builtins.str
+    """The token for the next page. Empty on the last page."""
     @property
     def maintenances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Maintenance]:
         """The instances, and then the nodes, in order of their names."""
@@ -1248,9 +1259,10 @@ class DiscoveryServiceListMaintenanceResponse(google.protobuf.message.Message):
         self,
         *,
         maintenances: collections.abc.Iterable[global___Maintenance] | None = ...,
+        next_page_token: builtins.str = ...,
         sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["maintenances", b"maintenances", "sync", b"sync"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["maintenances", b"maintenances", "next_page_token", b"next_page_token", "sync", b"sync"]) -> None: ...
 
 global___DiscoveryServiceListMaintenanceResponse = DiscoveryServiceListMaintenanceResponse

@@ -183,7 +183,7 @@ class DiscoveryServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def ListMaintenance(self, request, context):
-        """Lists the instances and nodes that are in maintenance, including those that are not running.
+        """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

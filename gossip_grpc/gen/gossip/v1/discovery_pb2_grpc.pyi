@@ -107,7 +107,7 @@ class DiscoveryServiceStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse,
     ]
-    """Lists the instances and nodes that are in maintenance, including those that are not running."""
+    """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
 
 class DiscoveryServiceAsyncStub:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
@@ -198,7 +198,7 @@ class DiscoveryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse,
     ]
-    """Lists the instances and nodes that are in maintenance, including those that are not running."""
+    """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
 
 class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
@@ -309,6 +309,6 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse]]:
-        """Lists the instances and nodes that are in maintenance, including those that are not running."""
+        """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
 
 def add_DiscoveryServiceServicer_to_server(servicer: DiscoveryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...

@@ -12,6 +12,7 @@ from ipaddress import ip_address
 from typing import Any, TypeVar
 
 from gossip_grpc.common.partitions import PARTITIONED_STATUSES
+from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.records import Kind
@@ -248,14 +249,18 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             instances.check_service(request.service)
         await self._wait_until_readable(request, context)
         readable = self._node.guard.find_services(context, request.service)
-        found = (order.stored.maintenance for order in maintenance.read_orders(self._node.engine.store).by_key.values())
+
+        def items(_: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Maintenance]]:
+            for key, order in maintenance.read_orders(self._node.engine.store).by_key.items():
+                one = order.stored.maintenance
+                is_wanted = request.service in ("", one.service) and matches_service(readable, one.service)
+                if key > (last or "") and (is_wanted or one.node_id):
+                    yield key, one
+
+        records = ListedData((Kind.REGISTER,), MAINTENANCE_PREFIX)
+        found, token = await self._node.list_page(f"maintenance {request.service}", request, items, records)
         return discovery_pb2.DiscoveryServiceListMaintenanceResponse(
-            maintenances=[
-                one
-                for one in found
-                if one.node_id or (request.service in ("", one.service) and matches_service(readable, one.service))
-            ],
-            sync=self._node.encode_sync_state(),
+            maintenances=found, next_page_token=token, sync=self._node.encode_sync_state()
         )
 
     async def _parse_maintenance(self, request: Any, context: Any) -> discovery_pb2.Maintenance:
