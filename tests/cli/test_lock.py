@@ -1,6 +1,9 @@
 """`gossip-grpc lock` and `locks`, with real commands."""
 
 import json
+import os
+import select
+import shlex
 import subprocess
 import sys
 
@@ -49,10 +52,17 @@ def test_a_missing_command_frees_the_lock(nodes):
     assert (code, "cannot be run" in errors, nodes[0].get_lock("job")) == (2, True, None)
 
 
-def test_a_command_that_ignores_sigterm_is_dead_before_the_lock_passes_on(nodes, tmp_path):
+IN_OWN_GROUP = (sys.executable, "-c", "import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])")
+"""Leaves its process group, as `timeout` does."""
+
+
+@pytest.mark.parametrize(
+    "prefix", [(), IN_OWN_GROUP, ("sh", "-c", '"$@"; true', "sh", *IN_OWN_GROUP)], ids=["plain", "own group", "nested"]
+)
+def test_a_command_that_ignores_sigterm_is_dead_before_the_lock_passes_on(nodes, tmp_path, prefix):
     beats = tmp_path / "beats"
-    script = f'trap "echo term >> {beats}" TERM; while :; do echo beat >> {beats}; sleep 0.05; done'
-    with start(nodes[0], "lock", "job", "--ttl", "4s", "--", "sh", "-c", script) as process:
+    script = f'trap "echo term >> {beats}" TERM; for _ in $(seq 400); do echo beat >> {beats}; sleep 0.05; done'
+    with start(nodes[0], "lock", "job", "--ttl", "4s", "--", *prefix, "sh", "-c", script) as process:
         wait_until(beats.exists)
         with testing.partition(nodes[:1], nodes[1:]), nodes[1].lock("job", wait=DEADLINE):
             at_takeover = beats.read_text()
@@ -60,9 +70,59 @@ def test_a_command_that_ignores_sigterm_is_dead_before_the_lock_passes_on(nodes,
     assert (process.returncode, "term" in at_takeover, beats.read_text()) == (8, True, at_takeover)
 
 
-def test_a_killed_wrapper_takes_its_command_with_it(nodes):
-    with start(nodes[0], "lock", "job", "--ttl", "2s", "--", "sh", "-c", "echo up; exec sleep 600") as process:
+@pytest.mark.parametrize("prefix", [(), IN_OWN_GROUP], ids=["plain", "own group"])
+def test_a_killed_wrapper_takes_its_command_with_it(nodes, prefix):
+    script = "sleep 1; echo up; sleep 10; echo survived"
+    with start(nodes[0], "lock", "job", "--ttl", "2s", "--", *prefix, "sh", "-c", script) as process:
         assert process.stdout.readline() == "up\n"
         process.kill()
-        process.communicate(timeout=DEADLINE)  # the command has the same pipes
+        assert process.communicate(timeout=DEADLINE)[0] == ""  # the command has the same pipes
     nodes[1].lock("job", wait=DEADLINE).release()
+
+
+class Terminal:
+    """An interactive shell, with job control."""
+
+    def __init__(self, keyboard, node):
+        self.keyboard, self.screen = keyboard, ""
+        self.lock = shlex.join([sys.executable, "-m", "gossip_grpc", "--address", node.client_address, "lock", "job"])
+
+    def type(self, keys):
+        os.write(self.keyboard, keys.encode())
+
+    def expect(self, text):
+        while text not in self.screen:
+            assert select.select([self.keyboard], [], [], DEADLINE)[0], f"{text!r} is not in {self.screen!r}"
+            self.screen += os.read(self.keyboard, 4096).decode()
+
+
+@pytest.fixture
+def terminal(nodes):
+    keyboard, device = os.openpty()
+    login = "import os; os.login_tty(0); os.execvp('sh', ['sh', '-i'])"
+    with subprocess.Popen([sys.executable, "-c", login], stdin=device) as shell:
+        os.close(device)
+        yield Terminal(keyboard, nodes[0])
+        os.close(keyboard)
+        shell.kill()
+
+
+def test_the_command_can_ask_at_the_terminal_and_gives_it_back(terminal):
+    ask = "sh -c 'read answer; echo got-$answer'"
+    terminal.type(f"(exec 2>&1; {terminal.lock} -- {ask}; {ask})\nyes\n")
+    terminal.expect("got-yes")
+    terminal.type("again\n")
+    terminal.expect("got-again")
+
+
+@pytest.mark.parametrize("first", ["", "read _;"], ids=["silent", "after a question"])
+def test_ctrl_z_suspends_nothing_and_ctrl_c_stops_a_whole_script(nodes, terminal, first):
+    # The script traps the signal, and so waits for its child. The quotes keep the typed line from matching.
+    script = f"{first} trap : INT; sh -c \"echo u''p; exec sleep 600\"; exit 5"
+    terminal.type(f"{terminal.lock} -- sh -c {shlex.quote(script)}; echo code-$?\n\n")
+    terminal.expect("up\r\n")
+    terminal.type("\x1a")
+    terminal.expect("^Z")
+    terminal.type("\x03")
+    terminal.expect("code-5")
+    assert nodes[0].get_lock("job") is None

@@ -87,22 +87,6 @@ def start_wrapped(command: Sequence[str]) -> subprocess.Popen[bytes]:
     return subprocess.Popen(command, process_group=0, close_fds=False)
 
 
-def start_guarded(command: Sequence[str]) -> tuple[subprocess.Popen[bytes], subprocess.Popen[bytes]]:
-    """Start a command that cannot outlive this process, even at its start. Return it, and the leader of its group.
-
-    The leader kills the group when its input ends. On Windows the command is its own leader, and has no such guard.
-    """
-    if sys.platform == "win32":
-        return (process := start_in_group(command)), process
-    script = "trap '' HUP INT TERM; read _; kill -KILL 0"
-    leader = subprocess.Popen(("/bin/sh", "-c", script), stdin=subprocess.PIPE, process_group=0)
-    try:
-        return subprocess.Popen(command, process_group=leader.pid), leader
-    except OSError:
-        leader.communicate()
-        raise
-
-
 def start_reaper(group: int) -> subprocess.Popen[bytes] | None:
     """Start a process that kills a process group when this process exits for any reason. Return None without /bin/sh.
 

@@ -1,0 +1,121 @@
+"""A command that this process can stop at any time, with all that it has started, and that cannot outlive it."""
+
+from __future__ import annotations
+
+import os
+import signal
+import subprocess
+import sys
+from collections import defaultdict
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+
+from gossip_grpc.common.platforms import children
+
+_GUARD = "trap '' HUP INT QUIT TERM; read command; read _; kill -KILL ${command:+-$command} 0"
+"""Leads the command's group, and kills it when its input ends. A command such as `timeout` begins its own group."""
+
+
+class GuardedCommand:
+    """A running command in its own process group. On Windows it has no guard, and outlives a killed parent.
+
+    It takes over this process's signals, and ignores Ctrl-Z, because a suspended process could not stop the command.
+    """
+
+    def __init__(self, command: Sequence[str]) -> None:
+        self._terminal: int | None = None
+        self._needs_terminal = False
+        self._received: list[int] = []
+        for number in (signal.SIGINT, signal.SIGTERM):
+            signal.signal(number, lambda number, _: self._received.append(number))
+        if sys.platform == "win32":
+            self.process = self._guard = children.start_in_group(command)
+        else:
+            signal.signal(signal.SIGTSTP, lambda *_: None)
+            self._guard = subprocess.Popen(("/bin/sh", "-c", _GUARD), stdin=subprocess.PIPE, bufsize=0, process_group=0)
+            try:
+                self.process = subprocess.Popen(command, process_group=self._guard.pid)
+            except OSError:
+                self._guard.communicate()
+                raise
+            if self._guard.stdin is not None:
+                self._guard.stdin.write(b"%d\n" % self.process.pid)
+            for number in (signal.SIGTTIN, signal.SIGTTOU):  # only now, or the command would ignore them too
+                signal.signal(number, signal.SIG_IGN)
+            with suppress(OSError):
+                self._terminal = os.open("/dev/tty", os.O_RDWR)
+        self._groups = {self._guard.pid, self.process.pid}
+
+    def wait(self, seconds: float) -> None:
+        """Wait briefly for the command's exit. Call this in a loop, so that it gets signals and the terminal."""
+        with suppress(subprocess.TimeoutExpired):
+            self.process.wait(seconds)
+        while self._received:
+            if self._received.pop(0) == signal.SIGINT:
+                self._signal_all(signal.SIGINT)  # as a terminal does
+            else:
+                children.forward_signal(self.process, signal.SIGTERM)
+        with suppress(OSError):  # the terminal has hung up, or the guard was killed
+            self._share_terminal()
+
+    def _share_terminal(self) -> None:
+        """Hand the terminal over once the group has been stopped for using it. Until then, a pager may need it."""
+        if sys.platform != "win32" and self._terminal is not None:
+            guard, status = os.waitpid(self._guard.pid, os.WUNTRACED | os.WNOHANG)
+            self._needs_terminal |= bool(guard) and os.WIFSTOPPED(status)
+            if self._needs_terminal and os.tcgetpgrp(self._terminal) in (os.getpgrp(), self._guard.pid):
+                self._needs_terminal = False
+                os.tcsetpgrp(self._terminal, self._guard.pid)
+                os.killpg(self._guard.pid, signal.SIGCONT)
+
+    def terminate(self) -> None:
+        """Ask all of the command's processes to stop."""
+        if sys.platform == "win32":
+            children.request_stop(self.process)
+        else:
+            self._signal_all(signal.SIGTERM)
+
+    def close(self) -> None:
+        """Kill the command and whatever it has left running, and take the terminal back."""
+        if sys.platform == "win32":
+            children.kill_group(self.process)
+        else:
+            self._signal_all(signal.SIGKILL)
+            if self._terminal is not None:
+                with suppress(OSError):
+                    if os.tcgetpgrp(self._terminal) in self._groups:
+                        os.tcsetpgrp(self._terminal, os.getpgrp())
+                os.close(self._terminal)
+        self.process.wait()
+        self._guard.communicate()
+
+    def _signal_all(self, number: int) -> None:
+        if sys.platform == "win32":
+            children.forward_signal(self.process, number)
+            return
+        if self.process.poll() is None:  # the groups are remembered, because a signal may orphan their processes
+            for pid in _list_family(self.process.pid):
+                with suppress(OSError):
+                    self._groups.add(os.getpgid(pid))
+        for group in self._groups - {os.getpgrp()}:
+            with suppress(ProcessLookupError, PermissionError):
+                os.killpg(group, number)
+
+
+def _list_family(ancestor: int) -> list[int]:
+    """Return a process and its descendants."""
+    by_parent = defaultdict(list)
+    if sys.platform == "linux":
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError, IndexError):
+                by_parent[int((path / "stat").read_bytes().rpartition(b")")[2].split()[1])].append(int(path.name))
+    else:
+        import psutil
+
+        for process in psutil.process_iter(["ppid"]):
+            by_parent[process.info["ppid"]].append(process.pid)
+    family = [ancestor]
+    for pid in family:
+        family += by_parent.pop(pid, [])
+    return family
