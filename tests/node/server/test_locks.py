@@ -16,13 +16,14 @@ from gossip_grpc import (
     LockLostError,
     Node,
     PermissionDeniedError,
+    UnavailableError,
     testing,
 )
 from gossip_grpc.client.operations.locks import wait_for_change
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
-from gossip_grpc.node.server.conditions import admission
+from gossip_grpc.node.server.conditions import admission, forwarding
 from gossip_grpc.node.server.servicers import locks
 from gossip_grpc.process.security.access import Role, format_entry
 from tests.support.nodes import agree, blocking_cluster, cluster, config, until, wait_until
@@ -215,3 +216,27 @@ async def test_a_waiter_is_woken_by_the_release(monkeypatch):
             released_at = asyncio.get_running_loop().time()
         assert await waiting is None
         assert asyncio.get_running_loop().time() < released_at + 30
+
+
+async def test_a_deciding_member_of_the_last_release_is_an_outage_and_not_a_bad_request(nodes, monkeypatch):
+    async def decide_without_new_fields(self, request, context):
+        for name in ("lock", "unlock", "reads"):
+            request.ClearField(name)
+        for condition in request.request.conditions:
+            condition.ClearField("hold")
+        return await decide_for_peer(self, request, context)
+
+    decide_for_peer = forwarding.ConditionalWrites.decide_for_peer
+    async with nodes[0].lock("job", ttl=60) as hold:
+        deciding = (await nodes[0].status()).deciding_member
+        called = next(node for node in nodes if node.config.node_id != deciding)
+        async with AsyncClient(called.client_address, timeout=2) as client:
+            with monkeypatch.context() as patch:
+                patch.setattr(forwarding.ConditionalWrites, "decide_for_peer", decide_without_new_fields)
+                for call in (
+                    lambda: client.lock("other", wait=0).__aenter__(),
+                    lambda: client.kv.get("key", linearizable=True),
+                    lambda: client.kv.apply(hold=hold, put={"key": "value"}),
+                ):
+                    with pytest.raises(UnavailableError, match=f"{deciding} has not been upgraded yet"):
+                        await call()
