@@ -55,10 +55,12 @@ def test_a_missing_command_frees_the_lock(nodes):
 IN_OWN_GROUP = (sys.executable, "-c", "import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])")
 """Leaves its process group, as `timeout` does."""
 
-
-@pytest.mark.parametrize(
+in_any_group = pytest.mark.parametrize(
     "prefix", [(), IN_OWN_GROUP, ("sh", "-c", '"$@"; true', "sh", *IN_OWN_GROUP)], ids=["plain", "own group", "nested"]
 )
+
+
+@in_any_group
 def test_a_command_that_ignores_sigterm_is_dead_before_the_lock_passes_on(nodes, tmp_path, prefix):
     beats = tmp_path / "beats"
     script = f'trap "echo term >> {beats}" TERM; for _ in $(seq 400); do echo beat >> {beats}; sleep 0.05; done'
@@ -70,14 +72,19 @@ def test_a_command_that_ignores_sigterm_is_dead_before_the_lock_passes_on(nodes,
     assert (process.returncode, "term" in at_takeover, beats.read_text()) == (8, True, at_takeover)
 
 
-@pytest.mark.parametrize("prefix", [(), IN_OWN_GROUP], ids=["plain", "own group"])
+@in_any_group
 def test_a_killed_wrapper_takes_its_command_with_it(nodes, prefix):
-    script = "sleep 1; echo up; sleep 10; echo survived"
-    with start(nodes[0], "lock", "job", "--ttl", "2s", "--", *prefix, "sh", "-c", script) as process:
+    script = "sleep 3; echo up; sleep 10; echo survived"
+    with start(nodes[0], "lock", "job", "--ttl", "5s", "--", *prefix, "sh", "-c", script) as process:
         assert process.stdout.readline() == "up\n"
         process.kill()
         assert process.communicate(timeout=DEADLINE)[0] == ""  # the command has the same pipes
     nodes[1].lock("job", wait=DEADLINE).release()
+
+
+def test_a_daemon_that_the_command_has_started_keeps_running(nodes):
+    daemon = shlex.join([sys.executable, "-c", "import os, time; os.setsid(); time.sleep(4); print('alive')"])
+    assert run(nodes[0], "lock", "job", "--", "sh", "-c", f"{daemon} & sleep 3")[:2] == (0, "alive\n")
 
 
 class Terminal:

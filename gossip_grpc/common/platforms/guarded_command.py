@@ -6,6 +6,7 @@ import os
 import signal
 import subprocess
 import sys
+import time
 from collections import defaultdict
 from collections.abc import Sequence
 from contextlib import suppress
@@ -13,8 +14,11 @@ from pathlib import Path
 
 from gossip_grpc.common.platforms import children
 
-_GUARD = "trap '' HUP INT QUIT TERM; read command; read _; kill -KILL ${command:+-$command} 0"
-"""Leads the command's group, and kills it when its input ends. A command such as `timeout` begins its own group."""
+_GUARD = "trap '' HUP INT QUIT TERM; while read line; do groups=$line; done; kill -KILL $groups 0"
+"""Leads the command's group. When its input ends, it kills that group, and those in the last line."""
+
+SCAN_INTERVAL = 1.0
+"""Seconds between two searches for the groups that the command's processes have begun, as `timeout` does."""
 
 
 class GuardedCommand:
@@ -27,6 +31,8 @@ class GuardedCommand:
         self._terminal: int | None = None
         self._needs_terminal = False
         self._received: list[int] = []
+        self._groups: set[int] = set()
+        self._next_scan = 0.0
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda number, _: self._received.append(number))
         if sys.platform == "win32":
@@ -39,13 +45,11 @@ class GuardedCommand:
             except OSError:
                 self._guard.communicate()
                 raise
-            if self._guard.stdin is not None:
-                self._guard.stdin.write(b"%d\n" % self.process.pid)
             for number in (signal.SIGTTIN, signal.SIGTTOU):  # only now, or the command would ignore them too
                 signal.signal(number, signal.SIG_IGN)
             with suppress(OSError):
                 self._terminal = os.open("/dev/tty", os.O_RDWR)
-        self._groups = {self._guard.pid, self.process.pid}
+        self._find_groups()
 
     def wait(self, seconds: float) -> None:
         """Wait briefly for the command's exit. Call this in a loop, so that it gets signals and the terminal."""
@@ -56,6 +60,8 @@ class GuardedCommand:
                 self._signal_all(signal.SIGINT)  # as a terminal does
             else:
                 children.forward_signal(self.process, signal.SIGTERM)
+        if time.monotonic() >= self._next_scan:
+            self._find_groups()
         with suppress(OSError):  # the terminal has hung up, or the guard was killed
             self._share_terminal()
 
@@ -84,7 +90,7 @@ class GuardedCommand:
             self._signal_all(signal.SIGKILL)
             if self._terminal is not None:
                 with suppress(OSError):
-                    if os.tcgetpgrp(self._terminal) in self._groups:
+                    if os.tcgetpgrp(self._terminal) in (self._guard.pid, self.process.pid, *self._groups):
                         os.tcsetpgrp(self._terminal, os.getpgrp())
                 os.close(self._terminal)
         self.process.wait()
@@ -94,13 +100,32 @@ class GuardedCommand:
         if sys.platform == "win32":
             children.forward_signal(self.process, number)
             return
-        if self.process.poll() is None:  # the groups are remembered, because a signal may orphan their processes
-            for pid in _list_family(self.process.pid):
-                with suppress(OSError):
-                    self._groups.add(os.getpgid(pid))
-        for group in self._groups - {os.getpgrp()}:
+        self._find_groups()
+        for group in (*self._groups, self._guard.pid):
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, number)
+
+    def _find_groups(self) -> None:
+        """Tell the guard of the command's other groups. A daemon, which has its own session, is left alone."""
+        self._next_scan = time.monotonic() + SCAN_INTERVAL
+        if sys.platform == "win32":
+            return
+        groups = set()
+        for group in self._groups:  # its processes may be orphans by now
+            with suppress(OSError):
+                os.killpg(group, 0)
+                groups.add(group)
+        if self.process.poll() is None:
+            groups.add(self.process.pid)  # it may be about to begin one
+            for pid in _list_family(self.process.pid):
+                with suppress(OSError):
+                    if os.getsid(pid) == os.getsid(0):
+                        groups.add(os.getpgid(pid))
+        groups -= {self._guard.pid, os.getpgrp()}
+        if groups != self._groups and self._guard.stdin is not None:
+            self._groups = groups
+            with suppress(BrokenPipeError):  # the command has killed its own group
+                self._guard.stdin.write(" ".join(f"-{group}" for group in groups).encode() + b"\n")
 
 
 def _list_family(ancestor: int) -> list[int]:
