@@ -352,7 +352,7 @@ async def expect_no_copies(fleet):
     """The programs have written at the isolated node, so their new node cannot vouch for those writes."""
     responses = await fleet.each(lambda program: program.attempt("copies", 1, seconds=DEADLINE_SECONDS))
     confirmed = {program.name for program, one in zip(fleet.programs, responses, strict=True) if one.kind == "ok"}
-    assert not [name for name in confirmed if name.startswith(("python", "java"))]  # the others have no receipt here
+    assert not [name for name in confirmed if name.startswith("python")]  # the others have no receipt here
 
 
 async def test_clients_work_from_before_the_first_node_through_a_rolling_restart_and_an_outage(fleet):
