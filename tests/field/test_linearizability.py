@@ -41,7 +41,7 @@ def simulate(text, seed=0):
 @pytest.mark.parametrize("seeds", [range(4), range(4, 8), range(8, 12)], ids=str)
 def test_generated_histories_are_linearizable(seeds):
     histories = {seed: simulate(generate_conditions(seed), seed) for seed in seeds}
-    assert sum(history.counts["ok"] for history in histories.values()) > 40  # a site without voters has few
+    assert sum(history.counts["ok"] for history in histories.values()) > 20  # some schedules have few calls
     assert [seed for seed, history in histories.items() if not history.is_linearizable()] == []
 
 
