@@ -10,7 +10,7 @@ from tests.sites.lost_shop import cut_link, open_office_and_shop
 from tests.support.nodes import until
 
 
-async def list_health(node, service="", **options):
+async def list_health(node, service=None, **options):
     return [(one.service, one.port, one.health) async for one in node.instances(service, **options)]
 
 
