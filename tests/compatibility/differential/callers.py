@@ -52,15 +52,16 @@ def text(value):
 class Daemon:
     """A node in its own process, with a disk and an HTTP port."""
 
-    def __init__(self, stack, name, addresses):
+    def __init__(self, stack, name, addresses, *, is_voter=False):
         self.peer_address, self.client_address, self.http_address = addresses
         folder = stack.enter_context(tempfile.TemporaryDirectory())
         flags = [
             f"--{port}-listen={address}" for port, address in zip(("peer", "client", "http"), addresses, strict=True)
         ]
-        environment = os.environ | (
-            {"GOSSIP_HISTORY_PREFIXES": "fruit/"} if hasattr(Config, "history_prefixes") else {}
-        )
+        environment = os.environ | {"GOSSIP_HISTORY_PREFIXES": "fruit/"}
+        if is_voter:
+            environment["GOSSIP_INITIAL_VOTERS"] = name
+            environment |= {"GOSSIP_STRICT_CONDITIONS": "on"} if hasattr(Config, "strict_conditions") else {}
         command = [sys.executable, "-m", "gossip_grpc", "node", f"--node-id={name}", f"--data-dir={folder}", *flags]
         self.process = stack.enter_context(subprocess.Popen(command, env=environment, stdout=sys.stderr))
         stack.callback(self.process.kill)

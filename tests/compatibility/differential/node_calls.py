@@ -259,7 +259,7 @@ def wait_for_round(node):
 
 
 def run(stack, linger, addresses):
-    seen, daemons = {}, [Daemon(stack, "single", addresses[:3]), Daemon(stack, "a", addresses[3:])]
+    seen, daemons = {}, [Daemon(stack, "single", addresses[:3]), Daemon(stack, "a", addresses[3:], is_voter=True)]
     wait_until(lambda: all(daemon.is_ready() for daemon in daemons))
     single, cluster = Caller(stack, seen, "single daemon", daemons[0]), Caller(stack, seen, "cluster", daemons[1])
     single.call("ClusterService.GetStatus", "at the start", None, describe_status)

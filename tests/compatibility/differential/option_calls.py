@@ -263,7 +263,8 @@ def use_new_fields(node):
         node.call("LockService.GetLock", name="new/lock", after_token=1, wait="1s")
         page = node.call("LockService.ListLocks", "first", prefix="new/", page_size=1)
         node.call("LockService.ListLocks", "second", prefix="new/", page_token=page.next_page_token)
-        node.call("KeyValueService.Apply", "with a hold", conditions=[{"key": "new/lock", "hold": hold["token"]}])
+        conditions = [{"key": "new/lock", "hold": hold["token"]}]
+        node.call("KeyValueService.Apply", "with a hold", conditions=conditions, deletes=["new/none"])
         node.call("LockService.Unlock", **hold)
     session = {"dots": [MessageToDict(found.entry.dot)]} if found else {}
     node.call("KeyValueService.GetMany", keys=["new/expiry"], linearizable=True, session=session)
