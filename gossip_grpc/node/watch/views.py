@@ -204,8 +204,8 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
     def change_responses(
         self, entries: list[LogEntry[Update]], token: Callable[[int], str], cache: ResponseCache
     ) -> Iterable[Any]:
-        """Return the responses for changes, and mark those that an atomic batch continues."""
-        found = self._select_entries(entries)
+        """Return the responses for changes of clients' keys, and mark those that an atomic batch continues."""
+        found = self._select_entries([entry for entry in entries if entry.item.key > LAST_RESERVED])
         for entry, following in zip_longest(found, found[1:]):
             is_open = following is not None and continues_batch(entry.item, following.item)
             build = self._build_open_response if is_open else self._build_response

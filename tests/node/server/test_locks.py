@@ -240,3 +240,12 @@ async def test_a_deciding_member_of_the_last_release_is_an_outage_and_not_a_bad_
                 ):
                     with pytest.raises(UnavailableError, match=f"{deciding} has not been upgraded yet"):
                         await call()
+
+
+async def test_a_watch_of_the_reserved_prefix_shows_no_hold():
+    async with Node(config()) as node, asyncio.timeout(DEADLINE):
+        events = aiter(node.kv.watch("\0"))
+        assert (await anext(events)).kind == "current"
+        async with node.lock("job"):
+            with pytest.raises(TimeoutError):
+                await asyncio.wait_for(anext(events), 1)
