@@ -7,7 +7,7 @@
 | a seed, otherwise | nothing | |
 
 The receiver decides, because it would take an accepted caller for a peer, and call back. Generations are not compared,
-so that a member which has lost its state is found again.
+so that a member which has lost its state is found again, also if it is a seed that the disk has at that address.
 
 The second row keeps the disk of a former member from connecting its old cluster with the cluster of a new seed. Every
 node of a cluster knows all of its origins forever (model/archive.py), so a small sample is enough.
@@ -34,7 +34,7 @@ class Recipient(NamedTuple):
 
     Attributes:
         node_id: the ID of that node.
-        known_origins: that node is empty, or has a write of one of these origins.
+        known_origins: that node is empty, or has a write of one of these origins. Generation 0 names the node itself.
     """
 
     node_id: str = ""
@@ -54,6 +54,7 @@ class Addressing:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._names: dict[str, str] = {}
+        self._seed_names: dict[str, str] = {}
         self._joined: list[Origin] = []
         # The oldest members are the most likely to be known. The others may not have heard of a recent one.
         origins = (record.origin for record in store.members().values())
@@ -63,6 +64,7 @@ class Addressing:
     def set_seeds(self, configured: Collection[str], remembered: Mapping[str, str]) -> None:
         """Set the addresses of the configured seeds, and those of the further seeds by node ID."""
         self._names = {address: name for name, address in remembered.items() if address not in configured}
+        self._seed_names = {address: name for name, address in remembered.items() if address in configured}
 
     def accept_cluster(self, origin: Origin) -> None:
         """An operator has asked this node to join the cluster of a member."""
@@ -72,15 +74,16 @@ class Addressing:
         """Return the recipient for a call or a link."""
         if name := peer.node_id or self._names.get(peer.address):
             return Recipient(name)
-        return Recipient(known_origins=self._stored and self._stored + self._joined)
+        # A seed that has lost its state while this node was down is still the same member.
+        seed = [Origin(self._seed_names[peer.address], 0)] if peer.address in self._seed_names else []
+        return Recipient(known_origins=self._stored and seed + self._stored + self._joined)
 
     def check_recipient(self, recipient: Recipient) -> None:
         """Raise RemoteError if an incoming call is meant for another node."""
         store = self._store
         check_node_id(recipient, store.origin.node_id)
-        is_unrelated = recipient.known_origins and not any(
-            map(store.coverage.highest_sequence, recipient.known_origins)
-        )
+        known, own = recipient.known_origins, Origin(store.origin.node_id, 0)
+        is_unrelated = known and own not in known and not any(map(store.coverage.highest_sequence, known))
         if is_unrelated and (store.live_count or self._has_other_members()):
             raise RemoteError(
                 f"the seed {store.origin.node_id} and the caller's data directory belong to different clusters; "

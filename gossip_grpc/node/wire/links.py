@@ -93,7 +93,7 @@ def encode_recipient(sender: peer_pb2.Sender, recipient: Recipient) -> peer_pb2.
 
 def decode_recipient(sender: peer_pb2.Sender) -> Recipient:
     """Validate and decode the recipient of a request."""
-    origins = sender.known_origins[: 2 * MAX_KNOWN_ORIGINS]
+    origins = sender.known_origins[: 2 * MAX_KNOWN_ORIGINS + 1]
     return Recipient(sender.recipient, [decode_origin(origin, "sender.known_origins") for origin in origins])
 
 
