@@ -409,7 +409,19 @@ def test_a_request_id_makes_a_call_idempotent() -> None:
 
 def test_only_calls_that_read_are_free_of_effects() -> None:
     reads = {request.DESCRIPTOR.name for request in RULES if not is_write(request())}
-    verbs = ("Get", "List", "Watch", "Subscribe", "Resolve", "Explain", "Ping", "Backup", "Diagnose", "Wait")
+    verbs = (
+        "Get",
+        "List",
+        "Watch",
+        "Subscribe",
+        "Resolve",
+        "Explain",
+        "Ping",
+        "Backup",
+        "Diagnose",
+        "Wait",
+        "Contains",
+    )
     assert all(any(verb in name for verb in verbs) for name in reads)
 
 

@@ -291,6 +291,8 @@ def run(stack, linger, addresses):
     b.call("CounterService.List")
     b.call("SetService.List")
     use_second_items(cluster, b)
+    b.client.set_tags({"turn": "last"})  # the last release would let b decide, whose record is the older one
+    wait_until(lambda: cluster.client.status().deciding_member == "a")
     use_client_methods(cluster)
     load(cluster)
     wait_until(lambda: b.client.kv.get(f"load/{LOADED_KEYS - 1}", default=None))
