@@ -25,7 +25,7 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     Maintenance,
     StoredMaintenance,
 )
-from gossip_grpc.node.discovery.networks import is_same_machine
+from gossip_grpc.node.discovery.networks import is_at_place
 
 MAX_ORDERS = 2_000
 """Instances and nodes in maintenance. Each node decodes all orders whenever one changes."""
@@ -65,7 +65,7 @@ class Orders:
         found = [
             order
             for order in self._by_instance.get(hash_instance(instance), ())
-            if is_same_machine(self._store, instance.address, order.stored.node_id, instance.node_id, order.stored.zone)
+            if is_at_place(self._store, instance.address, order.stored, instance.node_id)
         ]
         return [*found, self._by_node[instance.node_id]] if instance.node_id in self._by_node else found
 

@@ -9,28 +9,47 @@ from functools import lru_cache
 from ipaddress import ip_address
 
 from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import StoredMaintenance
 from gossip_grpc.process.config.addresses import Address
 
 
-def is_same_machine(store: Store, address: str, first: str, second: str, first_zone: str | None = None) -> bool:
-    """Whether an address means the same at two nodes. `first_zone` places a node that may no longer be a member."""
+def is_same_machine(store: Store, address: str, first: str, second: str) -> bool:
+    """Whether an address means the same at two nodes. A node that is no member counts as a neighbour of all others."""
     if first == second:
         return True
     is_loopback, is_global = _classify_address(address)
     if is_loopback:
-        members = store.members()
-        hosts = [
-            member_of(members[name]).peer_address.rpartition(":")[0] for name in (first, second) if name in members
-        ]
-        return len({"" if Address(host.strip("[]"), 0).is_loopback else host for host in hosts}) <= 1
-    if is_global or (store.leases.shares_network(first) and store.leases.shares_network(second)):
+        return len({host_of(store, name) for name in (first, second) if name in store.members()}) <= 1
+    return is_global or (store.leases.shares_network(first) and store.leases.shares_network(second))
+
+
+def is_at_place(store: Store, address: str, place: StoredMaintenance, node_id: str) -> bool:
+    """Whether an address means the same at a node as where it was stored, even if the node there is long forgotten."""
+    is_member = place.node_id in store.members()
+    if is_member and is_same_machine(store, address, place.node_id, node_id):
         return True
-    return first_zone == zone_of(store, second)
+    is_loopback, is_global = _classify_address(address)
+    if is_loopback:
+        return not is_member and place.host == host_of(store, node_id)
+    return is_global or (place.site == _zone_of(store, node_id) if place.site else not site_of(store, node_id))
 
 
-def zone_of(store: Store, node_id: str) -> str:
-    """Return a member's zone; empty if it has none, or is unknown."""
+def host_of(store: Store, node_id: str) -> str:
+    """Return the host of a member's peer address; empty if it is a loopback address, or the member is unknown."""
+    member = store.members().get(node_id)
+    host = "" if member is None else member_of(member).peer_address.rpartition(":")[0]
+    return "" if Address(host.strip("[]"), 0).is_loopback else host
+
+
+def site_of(store: Store, node_id: str) -> str:
+    """Return a member's zone if that is a site of its own, and otherwise an empty name."""
+    zone, members = _zone_of(store, node_id), map(member_of, store.members().values())
+    return zone if any(one.zone == zone and has_wan_profile(one) for one in members) else ""
+
+
+def _zone_of(store: Store, node_id: str) -> str:
     member = store.members().get(node_id)
     return "" if member is None else member_of(member).zone
 

@@ -306,8 +306,12 @@ class _NodeCollector:
             "gossip_maintenance_age_seconds", text, labels=["service", "address", "member", "reason"]
         )
         store = self._node.engine.store
-        for order in islice(read_orders(store).by_key.values(), MAX_LABELLED_SERIES):
-            one = order.stored.maintenance
+        # Equal addresses on several machines have the same labels, and a series must be unique. The oldest one counts.
+        found = (order.stored.maintenance for order in read_orders(store).by_key.values())
+        latest_first = sorted(islice(found, MAX_LABELLED_SERIES), key=lambda one: -one.start_time.ToMilliseconds())
+        for one in {
+            (one.service, one.address, one.port, one.node_id, one.reason): one for one in latest_first
+        }.values():
             address = addresses.join(one.address, one.port) if one.service else ""
             age = store.unix_time - one.start_time.ToMilliseconds() / 1000
             ages.add_metric([one.service, address, one.node_id, one.reason], max(age, 0.0))

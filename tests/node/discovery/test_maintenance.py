@@ -11,7 +11,7 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.errors import GossipError, InvalidArgumentError
 from gossip_grpc.node.server.servicers import maintenance
 from tests.node.discovery.test_consumers import ask_dns, ask_http, ports, query
-from tests.support.nodes import agree, blocking_cluster, cluster, config
+from tests.support.nodes import agree, blocking_cluster, cluster, config, until
 from tests.support.processes import DEADLINE
 
 HOST = {"address": "192.0.2.7"}
@@ -78,6 +78,47 @@ async def test_a_nodes_maintenance_covers_its_instances_wherever_they_move_and_i
         assert ports(await a.resolve("web")) == [1, 2, 4]
 
 
+async def test_a_repeated_call_adds_the_new_instances_of_a_node():
+    async with cluster(2) as (a, b):
+        assert await a.start_maintenance(node_id="n0", reason="kernel") == 0
+        for port in 1, 2:
+            await a.renew("web", port, **HOST)
+            assert await a.start_maintenance(node_id="n0", reason="kernel") == port
+            await agree(a, b)
+            await b.renew("web", port, **HOST)
+            await agree(a, b)
+        assert await b.resolve("web") == []
+
+
+@pytest.mark.parametrize("target", [{"node_id": "b"}, {"service": "agent", "port": 80, "address": "127.0.0.1"}])
+async def test_it_stays_on_its_machine_after_the_node_is_forgotten(target):
+    async with Node(config("a")) as a:
+        async with Node(config("b", a, advertise="other-host.invalid:7946")) as b:
+            await b.wait_ready()
+            for node in (a, b):
+                await node.renew("agent", 80, address="127.0.0.1", ttl=3600)
+            await agree(a, b)
+            assert await (a if "node_id" in target else b).start_maintenance(**target, reason="retired") == 1
+            await agree(a, b)
+        await until(lambda: any(a.engine.store.leases.hidden_keys.after("")))  # the grace period has ended
+        await a.forget("b")
+        assert len(await a.resolve("agent")) == 1
+
+
+async def test_it_follows_an_instance_on_its_machine_after_the_node_is_forgotten():
+    async with Node(config("a")) as a:
+        async with Node(config("b", a, zone="other")) as b:
+            await b.wait_ready()
+            for address in "127.0.0.1", "10.0.0.7":
+                await b.start_maintenance("agent", 80, address=address, reason="why")
+            await agree(a, b)
+        await until(lambda: "b" in a.engine.store.leases.down)
+        await a.forget("b")
+        for address in "127.0.0.1", "10.0.0.7":
+            await a.renew("agent", 80, address=address)
+        assert await a.resolve("agent") == []
+
+
 async def test_it_spares_the_same_address_on_another_machine():
     async with Node(config("a")) as a, Node(config("b", a, advertise="other-host.invalid:7946")) as b:
         await b.wait_ready()
@@ -88,6 +129,8 @@ async def test_it_spares_the_same_address_on_another_machine():
         await agree(a, b)
         assert not await a.end_maintenance("agent", 80, address="127.0.0.1")
         assert [len(await node.resolve("agent")) for node in (a, b)] == [1, 0]
+        await a.start_maintenance("agent", 80, address="127.0.0.1", reason="why")
+        assert (await ask_http(a.http_address, "/metrics")).text.count("gossip_maintenance_age_seconds{") == 1
 
 
 async def test_a_failing_check_raises_no_alert_during_maintenance(node):

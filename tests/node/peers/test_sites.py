@@ -142,6 +142,20 @@ async def test_maintenance_spares_the_same_private_address_at_another_branch(sit
     assert [await node.end_maintenance(**printer) for node in (right, left)] == [False, True]
 
 
+async def test_the_maintenance_of_a_forgotten_branch_spares_the_others(sites):
+    hub, left, right = sites
+    printer = {"service": "printer", "port": 631, "address": "192.168.1.10"}
+    for node in sites:
+        await node.renew(**printer, ttl=3600)
+    await left.start_maintenance(node_id="left", reason="closed")
+    await agree(*sites)
+    await left.stop()
+    await until(lambda: all(any(node.engine.store.leases.hidden_keys.after("")) for node in (hub, right)))
+    await hub.forget("left")
+    await agree(hub, right)
+    assert [len(await node.resolve("printer")) for node in (hub, right)] == [1, 1]
+
+
 async def test_a_public_address_is_one_instance_at_all_sites(sites):
     _, left, right = sites
     await left.renew("web", 443, address="8.8.8.8", ttl=3600)  # it has no check, so nothing dials it

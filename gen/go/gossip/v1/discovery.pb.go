@@ -564,10 +564,12 @@ type StoredMaintenance struct {
 	Maintenance *Maintenance `protobuf:"bytes,1,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
 	// The node in whose network the addresses are.
 	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
-	// The zone of that node.
-	Zone string `protobuf:"bytes,3,opt,name=zone,proto3" json:"zone,omitempty"`
-	// For a node: hashes of the instances that it had at the start, which stay in maintenance if they move.
-	Instances     []uint64 `protobuf:"fixed64,4,rep,packed,name=instances,proto3" json:"instances,omitempty"`
+	// The site of that node. Like `host`, it places the addresses even after the node has been forgotten.
+	Site string `protobuf:"bytes,3,opt,name=site,proto3" json:"site,omitempty"`
+	// For a node: hashes of the instances that it had at each call, which stay in maintenance if they move.
+	Instances []uint64 `protobuf:"fixed64,4,rep,packed,name=instances,proto3" json:"instances,omitempty"`
+	// The host of that node's peer address; empty if that is a loopback address.
+	Host          string `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -616,9 +618,9 @@ func (x *StoredMaintenance) GetNodeId() string {
 	return ""
 }
 
-func (x *StoredMaintenance) GetZone() string {
+func (x *StoredMaintenance) GetSite() string {
 	if x != nil {
-		return x.Zone
+		return x.Site
 	}
 	return ""
 }
@@ -628,6 +630,13 @@ func (x *StoredMaintenance) GetInstances() []uint64 {
 		return x.Instances
 	}
 	return nil
+}
+
+func (x *StoredMaintenance) GetHost() string {
+	if x != nil {
+		return x.Host
+	}
+	return ""
 }
 
 // A health check that a node runs against an instance.
@@ -2499,12 +2508,13 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\anode_id\x18\x04 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x129\n" +
 	"\n" +
-	"start_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"\x98\x01\n" +
+	"start_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"\xac\x01\n" +
 	"\x11StoredMaintenance\x128\n" +
 	"\vmaintenance\x18\x01 \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x12\n" +
-	"\x04zone\x18\x03 \x01(\tR\x04zone\x12\x1c\n" +
-	"\tinstances\x18\x04 \x03(\x06R\tinstances\"\xc5\x01\n" +
+	"\x04site\x18\x03 \x01(\tR\x04site\x12\x1c\n" +
+	"\tinstances\x18\x04 \x03(\x06R\tinstances\x12\x12\n" +
+	"\x04host\x18\x05 \x01(\tR\x04host\"\xc5\x01\n" +
 	"\x05Check\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +

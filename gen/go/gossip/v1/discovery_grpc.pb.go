@@ -70,8 +70,9 @@ type DiscoveryServiceClient interface {
 	// Lists instances regardless of health, ordered by service, address and port, a page at a time.
 	List(ctx context.Context, in *DiscoveryServiceListRequest, opts ...grpc.CallOption) (*DiscoveryServiceListResponse, error)
 	// Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-	// from the process, and survives its restart, its move to another node and a new registration. A repeated call only
-	// replaces the reason. For a node, the caller must be allowed to register every service.
+	// from the process, and survives its restart, its move to another node and a new registration. A repeated call
+	// replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
+	// service.
 	//
 	// Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
 	// if 2,000 instances and nodes are in maintenance.
@@ -247,8 +248,9 @@ type DiscoveryServiceServer interface {
 	// Lists instances regardless of health, ordered by service, address and port, a page at a time.
 	List(context.Context, *DiscoveryServiceListRequest) (*DiscoveryServiceListResponse, error)
 	// Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-	// from the process, and survives its restart, its move to another node and a new registration. A repeated call only
-	// replaces the reason. For a node, the caller must be allowed to register every service.
+	// from the process, and survives its restart, its move to another node and a new registration. A repeated call
+	// replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
+	// service.
 	//
 	// Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
 	// if 2,000 instances and nodes are in maintenance.

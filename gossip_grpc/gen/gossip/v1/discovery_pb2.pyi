@@ -332,30 +332,34 @@ class StoredMaintenance(google.protobuf.message.Message):
 
     MAINTENANCE_FIELD_NUMBER: builtins.int
     NODE_ID_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
+    SITE_FIELD_NUMBER: builtins.int
     INSTANCES_FIELD_NUMBER: builtins.int
+    HOST_FIELD_NUMBER: builtins.int
     node_id: builtins.str
     """The node in whose network the addresses are."""
-    zone: builtins.str
-    """The zone of that node."""
+    site: builtins.str
+    """The site of that node. Like `host`, it places the addresses even after the node has been forgotten."""
+    host: builtins.str
+    """The host of that node's peer address; empty if that is a loopback address."""
     @property
     def maintenance(self) -> global___Maintenance:
         """The maintenance."""
 
     @property
     def instances(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
-        """For a node: hashes of the instances that it had at the start, which stay in maintenance if they move."""
+        """For a node: hashes of the instances that it had at each call, which stay in maintenance if they move."""
 
     def __init__(
         self,
         *,
         maintenance: global___Maintenance | None = ...,
         node_id: builtins.str = ...,
-        zone: builtins.str = ...,
+        site: builtins.str = ...,
         instances: collections.abc.Iterable[builtins.int] | None = ...,
+        host: builtins.str = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["maintenance", b"maintenance"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "zone", b"zone"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["host", b"host", "instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "site", b"site"]) -> None: ...
 
 global___StoredMaintenance = StoredMaintenance
 

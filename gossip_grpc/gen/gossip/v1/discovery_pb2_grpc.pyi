@@ -90,8 +90,9 @@ class DiscoveryServiceStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse,
     ]
     """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-    from the process, and survives its restart, its move to another node and a new registration. A repeated call only
-    replaces the reason. For a node, the caller must be allowed to register every service.
+    from the process, and survives its restart, its move to another node and a new registration. A repeated call
+    replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
+    service.
 
     Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
     if 2,000 instances and nodes are in maintenance.
@@ -181,8 +182,9 @@ class DiscoveryServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse,
     ]
     """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-    from the process, and survives its restart, its move to another node and a new registration. A repeated call only
-    replaces the reason. For a node, the caller must be allowed to register every service.
+    from the process, and survives its restart, its move to another node and a new registration. A repeated call
+    replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
+    service.
 
     Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
     if 2,000 instances and nodes are in maintenance.
@@ -288,8 +290,9 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse]]:
         """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-        from the process, and survives its restart, its move to another node and a new registration. A repeated call only
-        replaces the reason. For a node, the caller must be allowed to register every service.
+        from the process, and survives its restart, its move to another node and a new registration. A repeated call
+        replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
+        service.
 
         Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
         if 2,000 instances and nodes are in maintenance.

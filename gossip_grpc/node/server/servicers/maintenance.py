@@ -11,7 +11,11 @@ from gossip_grpc.errors import LimitError, LocalError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Maintenance, StoredMaintenance
 from gossip_grpc.node.discovery import instances, maintenance
 from gossip_grpc.node.discovery.maintenance import MAX_ORDERS, Order
-from gossip_grpc.node.discovery.networks import is_same_machine, zone_of
+from gossip_grpc.node.discovery.networks import host_of, is_same_machine, site_of
+from gossip_grpc.node.discovery.registrations import MAX_INSTANCES
+
+MAX_NODE_INSTANCES = 2 * MAX_INSTANCES
+"""Instances that a node's order follows to other nodes. Repeated calls add to them, and displace the oldest."""
 
 
 def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[Maintenance, int, Record]:
@@ -41,13 +45,17 @@ def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[M
         raise LimitError(f"{MAX_ORDERS:,} instances and nodes are in maintenance; end some, or name whole nodes")
     else:
         node_id = asked.node_id or _locate(store, asked).node_id
-        stored = StoredMaintenance(maintenance=asked, node_id=node_id, zone=zone_of(store, node_id))
+        stored = StoredMaintenance(maintenance=asked, node_id=node_id)
+        stored.site, stored.host = site_of(store, node_id), host_of(store, node_id)
         stored.maintenance.start_time.FromMilliseconds(store.unix_milliseconds(now))
-        stored.instances.extend(map(maintenance.hash_instance, instances.list_at_node(store, asked.node_id, now)))
+    # These include the instances that this node's listing hides behind equal addresses of its own.
+    affected = set(map(maintenance.hash_instance, instances.list_at_node(store, asked.node_id, now)))
+    stored.instances[:] = [*affected, *(one for one in stored.instances if one not in affected)][:MAX_NODE_INSTANCES]
     key = maintenance.key_of(stored.maintenance, stored.node_id)
     record = engine.writes.put(key, stored.SerializeToString(), now, ttl=MAX_TTL)  # the core follows only leases
     orders, listed = maintenance.read_orders(store), instances.iter_instances(store, asked.service)
-    return stored.maintenance, sum(any(one.key == key for one in orders.find(each)) for _, each in listed), record
+    covered = (each for _, each in listed if any(one.key == key for one in orders.find(each)))
+    return stored.maintenance, len(affected.union(map(maintenance.hash_instance, covered))), record
 
 
 def end_maintenance(engine: Engine, asked: Maintenance, now: float) -> list[Record]:
