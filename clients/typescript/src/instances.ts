@@ -8,6 +8,7 @@ import {
   type DiscoveryServiceWatchResponse,
   type Instance,
   InstanceCause,
+  InstanceHealth,
 } from "./gen/gossip/v1/discovery_pb.js";
 import type { Link } from "./link.js";
 import { Changes, createScope } from "./waiting.js";
@@ -20,7 +21,7 @@ const REREGISTRATION_PERIOD = 10_000;
  * The state of one watch. Restarted nodes come in sync before the instances have registered again, so an instance that a
  * reconnected watch no longer finds stays listed until its node has been in sync for the reregistration period.
  */
-class InstanceList {
+export class InstanceList {
   readonly changes = new Changes();
   version = 0;
   #listed = new Map<string, Instance>();
@@ -57,6 +58,7 @@ class InstanceList {
       const instance = this.#listed.get(keyOf(removed));
       if (instance && removed.causeCode === InstanceCause.UNVERIFIED) this.#missing.set(keyOf(removed), instance);
       this.#listed.delete(keyOf(removed));
+      if (removed.health === InstanceHealth.MAINTENANCE) this.#missing.delete(keyOf(removed));
     }
     for (const instance of this.#parts.splice(0)) {
       this.#listed.set(keyOf(instance), instance);

@@ -11,12 +11,13 @@ import { fromJson } from "@bufbuild/protobuf";
 import { status } from "@grpc/grpc-js";
 import { Client, Receipt } from "gossip-grpc";
 import { ClusterService } from "gossip-grpc/v1/cluster";
-import { DiscoveryService } from "gossip-grpc/v1/discovery";
+import { DiscoveryService, DiscoveryServiceWatchResponseSchema } from "gossip-grpc/v1/discovery";
 import { KeyValueEventKind, KeyValueService, KeyValueServiceWatchResponseSchema } from "gossip-grpc/v1/kv";
 import { QueryService } from "gossip-grpc/v1/query";
 import { SetService } from "gossip-grpc/v1/set";
 import { convertError } from "../dist/errors.js";
 import { Receipt as BundledReceipt } from "../dist/esm/receipt.js";
+import { InstanceList } from "../dist/instances.js";
 import { Replica } from "../dist/replica.js";
 import { Settings } from "../dist/settings.js";
 
@@ -525,6 +526,17 @@ test("a mirror loads no empty copy from a node that has never met its cluster", 
       assert.equal(Boolean(replica.entries), sync === later);
     }
   }
+});
+
+test("a reconnected watch keeps a missing instance, unless it is in maintenance", () => {
+  const list = new InstanceList();
+  const removed = [{ port: 1, health: "INSTANCE_HEALTH_MAINTENANCE" }];
+  for (const response of [{ instances: [{ port: 1 }, { port: 2 }] }, { removed }]) {
+    list.apply(fromJson(DiscoveryServiceWatchResponseSchema, response));
+    list.onInterrupted();
+  }
+  const ports = list.list().map(({ port }) => port);
+  assert.deepEqual(ports, [2]);
 });
 
 test("slow updates that decline to write run concurrently", async () => {

@@ -1,18 +1,24 @@
 """Maintenance keeps instances out of every lookup, whatever happens to them, until an operator ends it."""
 
+import asyncio
 import json
 import time
+from contextlib import aclosing
 
 import pytest
 from click.testing import CliRunner
 
-from gossip_grpc import Node
+from gossip_grpc import AsyncClient, Node
 from gossip_grpc.cli.root import root
+from gossip_grpc.client.operations.discovery import watch_service
+from gossip_grpc.client.operations.instance_lists import withdrawn_instances
+from gossip_grpc.common import instance_lists
 from gossip_grpc.errors import GossipError, InvalidArgumentError
 from gossip_grpc.node.server.servicers import maintenance
 from tests.node.discovery.test_consumers import ask_dns, ask_http, ports, query
 from tests.support.nodes import agree, blocking_cluster, cluster, config, until
 from tests.support.processes import DEADLINE
+from tests.support.timing import lengthen
 
 HOST = {"address": "192.0.2.7"}
 
@@ -131,6 +137,29 @@ async def test_it_spares_the_same_address_on_another_machine():
         assert [len(await node.resolve("agent")) for node in (a, b)] == [1, 0]
         await a.start_maintenance("agent", 80, address="127.0.0.1", reason="why")
         assert (await ask_http(a.http_address, "/metrics")).text.count("gossip_maintenance_age_seconds{") == 1
+
+
+@pytest.mark.parametrize("is_registered_first", [True, False])
+async def test_a_reconnected_watch_does_not_keep_an_instance_in_maintenance(node, monkeypatch, is_registered_first):
+    lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
+    watch = watch_service("web", reconnect=0)
+    for port in 1, 2:
+        await node.renew("web", port, **HOST, ttl=3600)
+    async with AsyncClient(node.client_address) as client:
+        async with aclosing(client.stream(watch)) as lists:
+            assert ports(await anext(lists)) == [1, 2]
+        watch.on_interrupted()
+        for port in 1, 2:
+            await node.deregister("web", port, **HOST)
+        await node.start_maintenance("web", 1, **HOST, reason="why")
+        if is_registered_first:
+            await node.renew("web", 1, **HOST)
+        async with aclosing(client.stream(watch)) as lists, asyncio.timeout(DEADLINE):
+            if not is_registered_first:
+                assert ports(await anext(lists)) == [1, 2]
+                await node.renew("web", 1, **HOST)
+            found = await anext(lists)
+    assert (ports(found), ports(withdrawn_instances(found))) == ([2], [1])
 
 
 async def test_a_failing_check_raises_no_alert_during_maintenance(node):

@@ -1755,7 +1755,9 @@ type DiscoveryServiceWatchResponse struct {
 	// With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
 	// changed instances. Service, address and port identify an instance. The first response is never a delta.
 	IsDelta bool `protobuf:"varint,40,opt,name=is_delta,json=isDelta,proto3" json:"is_delta,omitempty"`
-	// In a delta: the instances that have left the list. Their `cause_code` says why.
+	// In a delta: the instances that have left the list. Their `cause_code` says why. With `allow_deltas`, any response
+	// also names here, with that `health`, the instances that the list lacks because they have entered maintenance, for a
+	// client that has kept them from an earlier connection.
 	Removed []*Instance `protobuf:"bytes,41,rep,name=removed,proto3" json:"removed,omitempty"`
 	// With `allow_deltas`: the rank of each zone in the list, where 0 is the nearest. If there are ranks, the instances are
 	// unordered. Sort them by rank, and equally near ones in a random order of your own.

@@ -967,7 +967,10 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
 
     @property
     def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
-        """In a delta: the instances that have left the list. Their `cause_code` says why."""
+        """In a delta: the instances that have left the list. Their `cause_code` says why. With `allow_deltas`, any response
+        also names here, with that `health`, the instances that the list lacks because they have entered maintenance, for a
+        client that has kept them from an earlier connection.
+        """
 
     @property
     def zone_ranks(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:

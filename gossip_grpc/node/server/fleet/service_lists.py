@@ -9,9 +9,10 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import random
-from collections.abc import AsyncGenerator, Iterable, Iterator
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
 from dataclasses import dataclass, field
 from functools import cached_property
+from itertools import islice
 from typing import NamedTuple
 
 from gossip_grpc.core.liveness.sync_state import SyncStatus
@@ -21,6 +22,7 @@ from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     INSTANCE_CAUSE_VANISHED,
     INSTANCE_CAUSE_WITHDRAWN,
+    INSTANCE_HEALTH_MAINTENANCE,
     DiscoveryServiceWatchRequest,
     DiscoveryServiceWatchResponse,
     Instance,
@@ -61,7 +63,8 @@ class _Delta(NamedTuple):
     """A response, and the properties that would be slow to read from it for each watcher."""
 
     response: DiscoveryServiceWatchResponse
-    has_changes: bool
+    has_changes: bool  # of the list itself
+    has_withheld: bool
     size: int
 
 
@@ -71,15 +74,16 @@ class _ListVersion:
 
     Attributes:
         urgent_number: the number of the last version that was more than a move between nodes.
-        instances: by the name that `instances.iter_instances` gives. Never modified.
+        tracked: the listed and the withheld instances, by the name that `iter_instances` gives. Never modified.
         deltas: the responses that lead here, by the number of the earlier version.
     """
 
     number: int
     urgent_number: int
-    instances: dict[str, Instance]
+    tracked: dict[str, Instance]
     sync_status: SyncStatus
     completeness: Completeness
+    include_unhealthy: bool
     deltas: dict[int, _Delta] = field(default_factory=dict)
 
     @property
@@ -88,9 +92,22 @@ class _ListVersion:
         return self.sync_status, self.completeness
 
     @cached_property
+    def withheld(self) -> dict[str, Instance]:
+        """The instances that maintenance keeps out of the list, as a response names them."""
+        found = () if self.include_unhealthy else self.tracked.items()
+        return {name: _as_withheld(one) for name, one in found if one.health == INSTANCE_HEALTH_MAINTENANCE}
+
+    @cached_property
+    def instances(self) -> dict[str, Instance]:
+        """The listed instances."""
+        if not self.withheld:
+            return self.tracked
+        return {name: one for name, one in self.tracked.items() if name not in self.withheld}
+
+    @cached_property
     def size(self) -> int:
         """The bytes of the instances."""
-        return sum(each.ByteSize() for each in self.instances.values())
+        return sum(each.ByteSize() for each in (self.tracked | self.withheld).values())
 
 
 class _SharedList:
@@ -103,7 +120,9 @@ class _SharedList:
         self._selection = selection
         self._feed = feed
         self._key_position, self._member_position = node.keys.log.number, node.members.log.number
-        self._version = _ListVersion(0, 0, self._load_instances(), node.sync_state.status, self._assess())
+        self._version = _ListVersion(
+            0, 0, self._load_instances(), node.sync_state.status, self._assess(), selection.include_unhealthy
+        )
         self._announced, self._assessed_at = self._version, node.driver.now()
         self.is_closed = False
         self._task = node.driver.background.run("watching services", self._announce_changes, ends=True)
@@ -123,14 +142,16 @@ class _SharedList:
     def read_version(self) -> _ListVersion:
         """Return the list as it is now."""
         old, status, now = self._version, self._node.sync_state.status, self._node.driver.now()
-        current, changed = self._apply_changes(old.instances)
+        current, changed = self._apply_changes(old.tracked)
         completeness = old.completeness
         if changed or status is not old.sync_status or now >= self._assessed_at + POLL_INTERVAL / 2:
             completeness, self._assessed_at = self._assess(), now
         if changed or (status, completeness) != old.state:
-            are_moves = all(_is_move(old.instances.get(name), current.get(name)) for name in changed)
+            are_moves = all(_is_move(old.tracked.get(name), current.get(name)) for name in changed)
             urgent_number = old.urgent_number if are_moves and (status, completeness) == old.state else old.number + 1
-            self._version = _ListVersion(old.number + 1, urgent_number, current, status, completeness)
+            self._version = _ListVersion(
+                old.number + 1, urgent_number, current, status, completeness, old.include_unhealthy
+            )
         return self._version
 
     def _assess(self) -> Completeness:
@@ -171,8 +192,9 @@ class _SharedList:
 
     def _is_selected(self, instance: Instance) -> bool:
         selection = self._selection
+        has_any_health = selection.include_unhealthy or instance.health == INSTANCE_HEALTH_MAINTENANCE
         return matches_service(selection.readable, instance.service) and instances.is_selected(
-            instance, selection.tags, include_unhealthy=selection.include_unhealthy
+            instance, selection.tags, include_unhealthy=has_any_health
         )
 
     async def _announce_changes(self) -> None:
@@ -265,7 +287,7 @@ class ServiceWatches:
         if sent is not None:
             delta = self._find_delta(sent, version, request.zone)
             has_sync_news = request.report_sync and version.state != sent.state
-            if not (delta.has_changes or has_sync_news):
+            if not (delta.has_changes or has_sync_news or (delta.has_withheld and request.allow_deltas)):
                 return
             if request.allow_deltas and delta.size <= instances.MAX_RESPONSE_BYTES:
                 yield delta.response
@@ -286,7 +308,8 @@ class ServiceWatches:
         if version not in self._whole_lists:
             sync, ranks = self._node.encode_sync_state(), self._rank_zones(version, own_zone)
             common = DiscoveryServiceWatchResponse(sync=sync, zone_ranks=ranks, **version.completeness._asdict())
-            parts = _encode_parts(list(version.instances.values()), common, allow_parts=True)
+            withheld = list(islice(version.withheld.values(), instances.MAX_RESPONSE_INSTANCES))
+            parts = _encode_parts(list(version.instances.values()), common, allow_parts=True, withheld=withheld)
             if self._whole_bytes + version.size > MAX_SHARED_LIST_BYTES:
                 return parts
             self._whole_lists[version] = list(parts)
@@ -301,14 +324,18 @@ class ServiceWatches:
                 is_delta=True,
                 instances=[one for name, one in new.instances.items() if not _is_same(old.instances.get(name), one)],
                 removed=[
-                    self._as_removed(name, one) for name, one in old.instances.items() if name not in new.instances
+                    new.withheld.get(name) or self._as_removed(name, one)
+                    for name, one in old.instances.items()
+                    if name not in new.instances
                 ],
                 zone_ranks=self._rank_zones(new, own_zone),
                 sync=self._node.encode_sync_state(),
                 **new.completeness._asdict(),
             )
             has_changes = bool(response.instances or response.removed)
-            delta = new.deltas[old.number] = _Delta(response, has_changes, response.ByteSize())
+            withheld = [one for name, one in new.withheld.items() if name not in old.tracked]
+            response.removed.extend(withheld)
+            delta = new.deltas[old.number] = _Delta(response, has_changes, bool(withheld), response.ByteSize())
         return delta
 
     def _as_removed(self, name: str, listed: Instance) -> Instance:
@@ -339,10 +366,20 @@ class ServiceWatches:
         return {zone: distances.index(distance(zone)) for zone in by_zone}
 
 
+def _as_withheld(one: Instance) -> Instance:
+    return Instance(
+        service=one.service, address=one.address, port=one.port, health=one.health, cause_code=INSTANCE_CAUSE_WITHDRAWN
+    )
+
+
 def _encode_parts(
-    found: list[Instance], common: DiscoveryServiceWatchResponse, *, allow_parts: bool
+    found: list[Instance],
+    common: DiscoveryServiceWatchResponse,
+    *,
+    allow_parts: bool,
+    withheld: Sequence[Instance] = (),
 ) -> Iterator[DiscoveryServiceWatchResponse]:
-    """Yield the parts of a list, or only its first part. Each also has the fields of `common`."""
+    """Yield the parts of a list, or only its first part. Each has the fields of `common`, and the last `withheld`."""
     offset, has_more = 0, True
     while has_more:
         part = instances.truncate_to_response(found[offset:])
@@ -350,6 +387,7 @@ def _encode_parts(
         has_more = allow_parts and omitted > 0 and len(part) > 0  # a peer's oversized record fits in no part
         response = DiscoveryServiceWatchResponse(instances=part, omitted=omitted, has_more=has_more, offset=offset)
         response.MergeFrom(common)
+        response.removed.extend(() if has_more else withheld)
         yield response
         offset += len(part)
 

@@ -7,6 +7,7 @@ import io.gossip.v1.DiscoveryServiceWatchRequest;
 import io.gossip.v1.DiscoveryServiceWatchResponse;
 import io.gossip.v1.Instance;
 import io.gossip.v1.InstanceCause;
+import io.gossip.v1.InstanceHealth;
 import io.gossip.v1.SyncStatus;
 import io.grpc.Deadline;
 import java.time.Duration;
@@ -107,6 +108,9 @@ public final class ServiceWatch extends ResumingStream {
       // peer's instances from its disk, until that peer is back and doubts them.
       if (known != null && (isPartitioned || removed.getCauseCode() == InstanceCause.INSTANCE_CAUSE_UNVERIFIED)) {
         missing.put(new Key(known), known);
+      }
+      if (removed.getHealth() == InstanceHealth.INSTANCE_HEALTH_MAINTENANCE) {
+        missing.remove(new Key(removed));
       }
     }
     parts.forEach(instance -> listed.put(new Key(instance), instance));
