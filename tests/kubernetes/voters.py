@@ -46,6 +46,13 @@ def kill_nodes(pods, number=signal.SIGKILL):
                 os.kill(int(path.parent.name), number)
 
 
+def replace_pods(pods):
+    """The wait of kubectl itself can miss a deletion if the StatefulSet creates the pod again at once."""
+    before = {of(pod, ".metadata.uid") for pod in pods}
+    kubectl("delete", "pod", "--grace-period=1", "--wait=false", *pods)
+    wait_until(lambda: before.isdisjoint(kubectl("get", "pods", "--output=jsonpath={..metadata.uid}").split()))
+
+
 def crash(pods):
     """The container restarts at the same address."""
     restarts = of(pods[0], ".status.containerStatuses[0].restartCount")
@@ -56,7 +63,7 @@ def crash(pods):
 def crash_and_move(pods):
     addresses = [of(pod, ".status.podIP") for pod in pods]
     kill_nodes(pods)
-    kubectl("delete", "pod", "--grace-period=1", *pods)
+    replace_pods(pods)
     wait_for_voters(FIRST_PODS)
     assert all(of(pod, ".status.podIP") != old for pod, old in zip(pods, addresses, strict=True))
 
@@ -68,7 +75,7 @@ def crash_and_move_two(pods):
 def delete_volumes(pods):
     kubectl("delete", "pvc", "--wait=false", *(f"data-{pod}" for pod in pods))
     kill_nodes(pods)
-    kubectl("delete", "pod", "--grace-period=1", *pods)
+    replace_pods(pods)
 
 
 @contextlib.contextmanager
@@ -77,7 +84,7 @@ def keep_down(pods):
         kubectl("set", "image", f"pod/{pod}", "node=localhost/missing")
     kill_nodes(pods)
     yield
-    kubectl("delete", "pod", "--grace-period=1", *pods)
+    replace_pods(pods)
 
 
 def lose_volume(pods):

@@ -268,7 +268,9 @@ class Simulation(World):
         if spec is None or name in self.hosts:
             return
         host = self._create_host(spec, int(name.removeprefix(cluster)))
-        host.seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts] or host.seeds
+        moved = {self._address_of(spec, one.name): one.address for one in self._clusters[cluster]}
+        seeds = [self.hosts[seed].address for seed in action.args if seed in self.hosts]
+        host.seeds = seeds or [moved.get(seed, seed) for seed in host.seeds]
         first = self.list_site_hosts(host)[0]
         host.initial_voters, host.conditional_prefixes = first.initial_voters, first.conditional_prefixes
         if first.spec.profile is not spec.profile:  # the site has moved
