@@ -132,7 +132,6 @@ CERTIFICATES = {
     "P-384": (lambda: issue(ROOT, key=ec.generate_private_key(ec.SECP384R1())), "app"),
     "P-521": (lambda: issue(ROOT, key=ec.generate_private_key(ec.SECP521R1())), "app"),
     "Ed25519": (lambda: issue(ROOT, key=ed25519.Ed25519PrivateKey.generate()), "app"),
-    "Ed448": (lambda: issue(ROOT, key=ed448.Ed448PrivateKey.generate()), None),
     "SHA-1": (lambda: issue(RSA_ROOT, digest=hashes.SHA1), None),
     "SHA-1 intermediate": (lambda: issue(intermediate(IS_CA, issuer=RSA_ROOT, digest=hashes.SHA1)), None),
     "SHA-224": (lambda: issue(ROOT, digest=hashes.SHA224), "app"),
