@@ -23,7 +23,7 @@ class ScheduleBuilder:
         self.disk_share = disk_share
         self.latency = rng.choice([1, 1, 5, 40])
         self.lines: list[tuple[int, str]] = []
-        self.now = self.names = 0
+        self.now = self.names = self._skewed_until = 0
         for node in self.nodes:
             self.add_disk(node)
         self.now = 1000
@@ -119,9 +119,11 @@ class ScheduleBuilder:
             self.add_fault(f"disk {victim} failing", repair, self.rng.choice([1500, 13_000]), victim)
 
     def add_wrong_clock(self, steps: tuple[int, ...] = (3600, 3600, -3600, 30)) -> None:
-        """A node's wall clock jumps by one of these seconds, and back."""
+        """A node's wall clock jumps by one of these seconds, and back. Most clocks must be right, so one at a time."""
         victim, step = self.pick_victim(), self.rng.choice(steps)
+        self.now = max(self.now, self._skewed_until)
         self.add_fault(f"skew {victim} {step:+}s", f"skew {victim} {-step:+}s", 1500, victim)
+        self._skewed_until = self.now
 
     def add_broken_link(self) -> None:
         """One link breaks for long enough that its ends give up on each other."""
