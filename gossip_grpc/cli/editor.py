@@ -46,8 +46,8 @@ def edit_value(key: str, before: str | bytes, *, is_exact: bool) -> Iterator[str
             abandon()
             if isinstance(error, GossipError) and error.reason == Reason.NO_VOTERS:
                 path.write_bytes(edited)
-                words = ("--file", str(path), *["--"] * key.startswith("-"), key)
-                command = f"gossip-grpc kv put {' '.join(map(quote_argument, words))}"
+                source = ("--file", "-", "--", key) if isinstance(before, bytes) else ("--", key, "-")
+                command = f"gossip-grpc kv put {' '.join(map(quote_argument, source))} < {quote_argument(str(path))}"
                 click.echo(
                     f"To write it without the check, and without an expiry time, run this for the same node: {command}",
                     err=True,

@@ -115,7 +115,12 @@ def test_every_stage_is_run_and_every_part_has_a_target_and_a_lane():
 
 def test_every_page_that_a_program_of_a_part_names_is_among_its_inputs():
     """`pytest --only manual` finds the other readers."""
-    folders = {"kubernetes": "kubernetes", "stock_clients": "clients", "platforms": "windows", "field": "compare"}
+    folders = {
+        "kubernetes": "kubernetes",
+        "stock_clients": "clients",
+        "common/platforms": "windows",
+        "field": "compare",
+    }
     programs = [(part, file) for folder, part in folders.items() for file in ROOT.glob(f"tests/{folder}/*.py")]
     named = {
         (part, page)

@@ -127,7 +127,9 @@ def test_edit_in_a_cluster_without_voters_prints_a_command_that_writes_the_file(
         node.kv.put("it's $mine", "old")
         result = run(node, "kv edit " + shlex.quote("it's $mine"), VISUAL="echo er >>")
         assert "--initial-voters n1,n2" in result.stderr
-        run(node, re.search(r"gossip-grpc (kv put .*)", result.stderr)[1])
+        command = re.search(r"gossip-grpc( kv put .*)", result.stderr)[1]
+        variables = os.environ | {"GOSSIP_ADDRESS": node.client_address}
+        subprocess.run(["sh", "-c", f"{sys.executable} -m gossip_grpc{command}"], env=variables, check=True)
         assert node.kv.get("it's $mine").value == "older"
 
 
