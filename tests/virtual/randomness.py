@@ -45,10 +45,12 @@ def replace_hashes():
 
 
 def _list_classes():
+    from gossip_grpc.errors import ConfigError  # noqa: PLC0415  the package must load after `install`
+
     for package in (import_module(f"gossip_grpc.{name}") for name in PACKAGES):
         for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             try:
                 members = vars(import_module(found.name)).values()
-            except ImportError:  # it needs an extra
+            except (ImportError, ConfigError):  # it needs an extra
                 continue
             yield from (one for one in members if isinstance(one, type) and one.__module__ == found.name)

@@ -468,15 +468,17 @@ def test_joining_nodes_do_not_mistake_each_other_for_the_cluster() -> None:
 FOREIGN_SEED = "cluster 3 preload=10 bootstrap=1s\ncluster B 1\nat 1s crash n1\nat 1s crash B1\nat 1s swap n1 B1\n"
 """A node of another cluster gets the address of a seed."""
 
+LATE_NODE = "at 500ms join n4\nat 500ms crash n4\nat 2s restart B1\nat 3s restart n4\nend 60s"
+"""A new node, whose seeds were listed before that address changed hands."""
+
 
 def test_a_foreign_node_at_a_seed_address_does_not_prevent_joining() -> None:
-    sim = world(f"{FOREIGN_SEED}at 2s restart B1\nat 3s join n4\nend 60s")
+    sim = world(FOREIGN_SEED + LATE_NODE)
     assert run_to_ready(sim, "n4").store.live_count == 10
 
 
 def test_a_node_that_reaches_only_a_foreign_node_reports_it_and_bootstraps_alone() -> None:
-    text = "at 1s crash n2 disk\nat 1s crash n3 disk\nat 2s restart B1\nat 3s join n4\nend 60s"
-    sim = world(FOREIGN_SEED + text)
+    sim = world(f"{FOREIGN_SEED}at 1s crash n2 disk\nat 1s crash n3 disk\n{LATE_NODE}")
     sim.run_until(3.9)
     host = sim.hosts["n4"]
     assert host.engine is not None
