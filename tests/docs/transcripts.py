@@ -108,12 +108,13 @@ class Run:
 
     async def _start(self, command: str) -> None:
         """Start one of the page's nodes on free ports, and wait until the cluster has converged."""
-        words = shlex.split(command)[2:]
+        switch, *words = shlex.split(command)[2:]
+        assert switch == "--in-memory", command
         flags = dict(zip(words[::2], words[1::2], strict=True))
         peer, client = flags.pop("--peer-listen", "127.0.0.1:7946"), flags.pop("--client-listen", "127.0.0.1:7947")
         if "--join" in flags:
             flags["--join"] = self.addresses[flags["--join"]]
-        node = await NodeProcess.start(*(word for flag in flags.items() for word in flag))
+        node = await NodeProcess.start(switch, *(word for flag in flags.items() for word in flag))
         self.nodes.append(node)
         self.addresses |= {peer: node.peer_address, client: node.client_address}
         await agree(self.nodes, members=len(self.nodes))
