@@ -461,7 +461,7 @@ def _explain_option(ctx: click.Context, name: str, args: list[str]) -> click.NoS
         hint = f"; {hints.format_question(suggestions)}"
     else:
         hint = f"; to pass it as {arguments[-1].upper()}, write: -- {name}" if arguments else ""
-    return click.NoSuchOption(name, f"No such option {name!r}{hint}", ctx=ctx)
+    return click.NoSuchOption(name, f"No such option {name!r} (see CHANGELOG.md for removed ones){hint}", ctx=ctx)
 
 
 class CommandGroup(click.Group):

@@ -329,4 +329,5 @@ def _unknown_setting_message(name: str, source: str, given: str, names: Iterable
     """Return the error line for an unknown setting."""
     near = parsing.nearest_name(given, names)
     meant = f"did you mean {near}? " if near else ""
-    return f"{name} ({source}): unknown setting (see docs/configuration.md); {meant}{advice}"
+    pages = "see docs/configuration.md, and CHANGELOG.md for removed ones"
+    return f"{name} ({source}): unknown setting ({pages}); {meant}{advice}"

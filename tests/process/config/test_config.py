@@ -456,7 +456,7 @@ def test_a_bad_value_is_rejected_even_where_another_overrides_it(tmp_path: Path)
 def test_an_unknown_key_is_rejected_with_the_nearest_setting(tmp_path: Path, key: str, meant: str) -> None:
     [line] = problems(file=toml(tmp_path, f"{key} = 3"))
     assert line.startswith(f"'{key}' (file ")
-    assert f"unknown setting (see docs/configuration.md); did you mean {meant}? " in line
+    assert f"(see docs/configuration.md, and CHANGELOG.md for removed ones); did you mean {meant}? " in line
 
 
 def test_an_unknown_key_without_a_close_match_gets_no_suggestion(tmp_path: Path) -> None:
