@@ -92,10 +92,10 @@ async def test_nothing_is_written_while_an_unreachable_member_may_be_running(has
             record = member(origin := records.Origin("z", 1), address=address)
             node.driver.step(lambda now: node.engine.on_push(origin, address, [record], None, now))
             if not has_crashed:
-                assert await restore(node, "1h", "--timeout=1m") == (6, {"u/1": "unsynced"})
+                assert await restore(node, "1h", "--timeout=1m", "--unchecked") == (6, {"u/1": "unsynced"})
                 assert await read_all(node) == {}
             options = ["--allow-unsynced"] * (not has_crashed)
-            assert await restore(node, "1h", "--timeout=1m", *options) == (6, {"u/1": "restored"})
+            assert await restore(node, "1h", "--timeout=1m", "--unchecked", *options) == (6, {"u/1": "restored"})
             single = await command(node, "restore", "u/1", "--timeout=1m")  # an ordinary put
             assert (single.exit_code, "Warning: z " in single.stderr) == (0, True)
 
@@ -114,7 +114,7 @@ async def test_an_isolated_node_restores_keys_only_if_its_peer_has_crashed(fault
             return (await node.status()).sync.isolated
 
         await eventually(is_isolated, lambda: "the node has not noticed the fault")
-        assert await restore(node, "1h", "--timeout=1m") == (6, {"u/1": outcome})
+        assert await restore(node, "1h", "--timeout=1m", "--unchecked") == (6, {"u/1": outcome})
 
 
 @pytest.mark.parametrize("opens_late", [False, True])
