@@ -78,6 +78,7 @@ def _fill_fields(message: Descriptor, size: int, index: int = 0) -> dict[str, An
         "limit": 1_000,
         "port": 1,
         "prefix": "own/",
+        "reason": "a benchmark",
         "scope": "DEREGISTER_SCOPE_ALL",
         "sequence": time.monotonic_ns(),
         "topics": ["own/*"],

@@ -189,7 +189,7 @@ async def read(client: AsyncClient, act: int, begun: float, journaled: Iterable[
             content.registers[entry.key] = str(entry.value)
         for key in journaled:
             content.journal |= {str(version.value) for version in await client.kv.history(key)}
-        for prefix in (f"ledger/{act}/", "copied/"):
+        for prefix in ("ledger/", "copied/"):
             content.records |= {entry.key: str(entry.value) async for entry in client.kv.list(prefix)}
         content.leases = {entry.key async for entry in client.kv.list("lease/")}
         content.leases |= set(map(str, await client.set.get(f"presence/{act}")))
