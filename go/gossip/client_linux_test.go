@@ -75,6 +75,7 @@ func TestNewConnectionToTheSameAddressIsNoFailover(t *testing.T) {
 
 func TestClientLeavesAPartitionedNodeOnceABetterOneExists(t *testing.T) {
 	t.Setenv("GOSSIP_BOOTSTRAP_WINDOW", "0.1")
+	t.Setenv("GOSSIP_BOOTSTRAP_ALONE", "on")
 	alone := startNode(t, "alone", "--join", freeAddress("127.0.55.1"))
 	address := freeAddress("127.0.55.2")
 	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{alone.Address, address}})

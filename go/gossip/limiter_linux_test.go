@@ -128,7 +128,7 @@ func TestOutagePolicyAppliesUntilANodeStarts(t *testing.T) {
 		}
 		limiters = append(limiters, limiter)
 	}
-	startNode(t, "a", "--client-listen", address)
+	startNode(t, "a", "--client-listen", address, "--insecure")
 	for _, limiter := range limiters {
 		eventually(t, func() bool { return limiter.Problem() == nil && counted(t, client) == 3 })
 	}

@@ -27,13 +27,24 @@ def open_descriptor(path: str | Path, flags: int, mode: int) -> int:
 def create_temporary_file(contents: bytes) -> Iterator[Path]:
     """Give some bytes a path. On Linux they stay in memory, because a container may have no writable directory."""
     with ExitStack() as stack:
-        if sys.platform == "linux" and hasattr(os, "memfd_create"):  # builds for old versions of glibc lack it
-            stack.callback(os.close, descriptor := os.memfd_create("gossip-grpc"))
+        if sys.platform == "linux":
+            stack.callback(os.close, descriptor := _create_memory_file())
             path = Path(f"/proc/self/fd/{descriptor}")
         else:
             path = Path(stack.enter_context(tempfile.TemporaryDirectory()), "file")
         path.write_bytes(contents)
         yield path
+
+
+def _create_memory_file() -> int:
+    """Call memfd_create(2), which the `os` module of conda's Python lacks."""
+    import ctypes
+
+    close_on_exec = 1
+    descriptor: int = ctypes.CDLL(None, use_errno=True).memfd_create(b"gossip-grpc", close_on_exec)
+    if descriptor < 0:
+        raise OSError(number := ctypes.get_errno(), os.strerror(number))
+    return descriptor
 
 
 def sync_descriptor(descriptor: int) -> None:

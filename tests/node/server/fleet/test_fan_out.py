@@ -154,4 +154,7 @@ async def test_a_restarted_node_keeps_a_remote_instance_until_its_client_has_mov
         assert [one.node_id for one in await node.resolve("web")] == ["b"]
         call = here.discovery.Hold(hold)
         await call.read()
+        await agree(node, restarted)
+        assert [one.node_id for one in await restarted.resolve("web")] == [node.config.node_id]
+        call.cancel()
         await until(lambda: not len(restarted.registry))
