@@ -25,6 +25,7 @@ async def test_a_lost_write_is_found_through_another_node_and_restored(page):
         history = page.get_by_role("dialog", name="History")
         await history.get_by_role("row").filter(has_text="<b>lost</b>").get_by_role("button", name="Restore").click()
         await answer(page, "users/7", "Restore")
+        await answer(page, "cannot be checked", "Write without the check")
         await history.get_by_role("row").filter(has_text="current").filter(has_text="web UI").wait_for()
         assert (await office.kv.get("users/7")).value == "<b>lost</b>"
 
@@ -34,6 +35,7 @@ async def test_a_lost_write_is_found_through_another_node_and_restored(page):
         await page.get_by_label("Period").select_option("Last 10 minutes")
         await page.get_by_role("row").filter(has_text="deleted at office").get_by_role("button", name="Restore").click()
         await answer(page, "users/7", "Restore")
+        await answer(page, "cannot be checked", "Write without the check")
         await page.get_by_role("row").filter(has_text="current").filter(has_text="<b>lost</b>").wait_for()
 
         await page.reload()
