@@ -20,6 +20,9 @@ The largest value fits into a line even if fully escaped.
 _MAX_SIZE_TEXT = f"{MAX_FILE_BYTES >> 20} MiB"
 _ADVICE = "fix it or use another file"
 
+_MAX_TOML_DEPTH = 40
+"""Levels of tables and arrays. Code that shows or converts a value is recursive."""
+
 _DEEP_TOML_KEY = r"""(?:\.[ \t]*+(?:[\w-]++|"(?:[^"\\\n]|\\.)*+"|'[^'\n]*+')[ \t]*+){40}"""
 """More dotted parts than any setting or host name has. tomllib needs quadratic time and memory for such a key."""
 
@@ -88,7 +91,7 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
     if re.search(_DEEP_TOML_KEY, text):
         raise too_deep
     try:
-        return tomllib.loads(text)
+        found = tomllib.loads(text)
     except RecursionError:
         raise too_deep from None
     except ValueError as error:  # includes TOMLDecodeError, and the error for too many digits
@@ -96,6 +99,18 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
         is_escape = "\\" in problem or "hex value" in problem
         advice = "put a path with backslashes in single quotes" if is_escape else _ADVICE
         raise ConfigError(f"{path}{position}: is not valid TOML 1.0 ({problem}); {advice}") from None
+    if _measure_depth(found) > _MAX_TOML_DEPTH:  # dotted keys in inline tables multiply it, without any recursion
+        raise too_deep
+    return found
+
+
+def _measure_depth(table: dict[str, Any]) -> int:
+    depth = 0
+    level: list[Any] = [table]
+    while level := [one for one in level if isinstance(one, dict | list)]:
+        depth += 1
+        level = [item for one in level for item in (one.values() if isinstance(one, dict) else one)]
+    return depth
 
 
 def describe_character(text: str, index: int) -> str:

@@ -564,6 +564,8 @@ def test_an_invalid_value_is_not_also_reported_as_missing() -> None:
         ("number = " + "[" * 20000, ": is nested too deeply"),
         ("a." * 100 + "a = 1", ": is nested too deeply"),
         ("[" + '\'a\' . "b\\"".' * 100 + "a]", ": is nested too deeply"),
+        ("tags = " + ("{" + "a." * 30 + "a = ") * 50 + "1" + "}" * 50, ": is nested too deeply"),
+        ("join = " + "[" * 100 + "]" * 100, ": is nested too deeply"),
     ],
 )
 def test_a_file_that_is_not_toml_is_rejected_with_line_and_column(tmp_path: Path, text: str, said: str) -> None:
