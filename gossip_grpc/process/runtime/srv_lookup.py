@@ -52,13 +52,22 @@ def look_up_srv_ranks(address: str) -> dict[str, SrvRank]:
         resolver = Resolver(configure=server is None)
         if server:
             resolver.nameservers, resolver.port = [server[0]], server[1]
-        resolver.timeout, resolver.ndots = QUERY_TIMEOUT, 0  # the name itself goes before the search domains
+        resolver.timeout = QUERY_TIMEOUT
         resolver.use_edns(0, 0, _MAX_UDP_BYTES)
-        return _SrvLookup(resolver).find_addresses(name, search=server is None)
+        return _SrvLookup(resolver).find_addresses(_qualify_name(name, resolver) if server is None else [name])
     except (NXDOMAIN, NoAnswer):
         raise OSError(f"{name} has no SRV records") from None
     except DNSException as error:
         raise OSError(f"no DNS server has resolved {name}: {error}") from None
+
+
+def _qualify_name(name: str, resolver: Resolver) -> list[str]:
+    """Return the names to try, in the order of the system's resolver. dnspython's search ends at the first error."""
+    if name.endswith("."):
+        return [name]
+    searched = [f"{name}.{domain}" for domain in resolver.search or [resolver.domain] if len(domain) > 1]
+    is_first = name.count(".") >= (1 if resolver.ndots is None else resolver.ndots)
+    return [name, *searched] if is_first else [*searched, name]
 
 
 class _SrvLookup:
@@ -68,8 +77,9 @@ class _SrvLookup:
         self._resolver = resolver
         self._deadline = time.monotonic() + SRV_LOOKUP_TIMEOUT
 
-    def find_addresses(self, name: str, *, search: bool) -> dict[str, SrvRank]:
-        answer = self._resolve(name, "SRV", search=search)
+    def find_addresses(self, names: list[str]) -> dict[str, SrvRank]:
+        """Return the addresses of the first name that has SRV records."""
+        answer = self._search(names)
         found: dict[str, SrvRank] = {}
         for record in sorted(answer, key=lambda one: (one.priority, str(one.target), one.port)):
             # The target "." means that the service is not offered.
@@ -77,8 +87,20 @@ class _SrvLookup:
                 for host in self._find_hosts(record.target, answer.response.additional):
                     found.setdefault(addresses.join(host, record.port), SrvRank(record.priority, record.weight))
         if not found:
-            raise OSError(f"no SRV target of {name} has an address")
+            raise OSError(f"no SRV target of {answer.qname.to_text(omit_final_dot=True)} has an address")
         return dict(sorted(found.items(), key=lambda item: (item[1].priority, item[0]))[:MAX_SRV_ADDRESSES])
+
+    def _search(self, names: list[str]) -> Answer:
+        from dns.exception import DNSException  # noqa: PLC0415  as above
+        from dns.resolver import NXDOMAIN, NoAnswer  # noqa: PLC0415
+
+        errors = []
+        for name in names:
+            try:
+                return self._resolve(name, "SRV")
+            except DNSException as error:  # a server without an upstream fails for all names outside its domain
+                errors.append(error)
+        raise min(errors, key=lambda error: isinstance(error, NXDOMAIN | NoAnswer))  # a failure leaves it open
 
     def _find_hosts(self, target: Name, additional: list[Any]) -> list[str]:
         """Return a target's IP addresses. Consul sends them along with the SRV records, but other servers do not."""
@@ -90,8 +112,8 @@ class _SrvLookup:
                 found.append(self._resolve(target, kind))
         return [record.address for records in found for record in records]
 
-    def _resolve(self, name: Name | str, kind: str, *, search: bool = False) -> Answer:
-        answer = self._resolver.resolve(name, kind, search=search, lifetime=self._deadline - time.monotonic())
+    def _resolve(self, name: Name | str, kind: str) -> Answer:
+        answer = self._resolver.resolve(name, kind, search=False, lifetime=self._deadline - time.monotonic())
         # A dead server must delay only the first query.
         self._resolver.nameservers = sorted(self._resolver.nameservers, key=lambda each: each != answer.nameserver)
         return answer

@@ -80,9 +80,9 @@ def test_a_response_that_is_too_large_for_udp_is_read_over_tcp_and_limited(dns):
     assert list(look_up_srv(dns.name)) == addresses[:64]
 
 
-@pytest.mark.real
-def test_a_lookup_uses_the_servers_and_search_domains_of_the_system(dns, monkeypatch, tmp_path):
-    (path := tmp_path / "resolv.conf").write_text("nameserver 127.0.0.2\nnameserver 127.0.0.1\nsearch example.test\n")
+@pytest.fixture
+def configure_system(dns, monkeypatch, tmp_path):
+    path = tmp_path / "resolv.conf"
 
     def create_resolver(configure):
         resolver = Resolver(str(path), configure)
@@ -90,6 +90,31 @@ def test_a_lookup_uses_the_servers_and_search_domains_of_the_system(dns, monkeyp
         return resolver
 
     monkeypatch.setattr("dns.resolver.Resolver", create_resolver)
+    return path.write_text
+
+
+@pytest.mark.real
+def test_a_name_that_the_server_refuses_is_looked_up_in_the_search_domains(dns, configure_system):
+    configure_system("nameserver 127.0.0.1\nsearch refused.test example.test\n")
+    # dnsmasq refuses what it should forward, because it has no upstream server.
+    dns.serve("--server=/_tcp/refused.test/#", f"--srv-host={NAME},node.test,1")
+    assert look_up_srv("srv:_gossip._tcp") == {"127.0.0.1:1": 0}
+    with pytest.raises(OSError, match="REFUSED"):
+        look_up_srv("srv:_other._tcp")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(("options", "port"), [("", 1), ("options ndots:5", 2)])
+def test_the_system_decides_whether_a_name_goes_before_the_search_domains(dns, configure_system, options, port):
+    configure_system(f"nameserver 127.0.0.1\nsearch example.test\n{options}\n")
+    dns.serve("--srv-host=_gossip._tcp,node.test,1", f"--srv-host={NAME},node.test,2")
+    assert look_up_srv("srv:_gossip._tcp") == {f"127.0.0.1:{port}": 0}
+    assert look_up_srv("srv:_gossip._tcp.") == {"127.0.0.1:1": 0}
+
+
+@pytest.mark.real
+def test_a_lookup_uses_the_servers_and_search_domains_of_the_system(dns, configure_system):
+    configure_system("nameserver 127.0.0.2\nnameserver 127.0.0.1\nsearch example.test\n")
     # Each target takes two queries, so the lookup would time out if each waited for the dead server.
     dns.serve("--address=/separate.test/::1", *(f"--srv-host={NAME},{port}.separate.test,{port}" for port in (1, 2, 3)))
     assert look_up_srv("srv:_gossip._tcp") == {"[::1]:1": 0, "[::1]:2": 0, "[::1]:3": 0}
