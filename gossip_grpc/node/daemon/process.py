@@ -110,12 +110,14 @@ class Process:
             async with node:
                 background.run("waiting until the node is ready", self._notify_when_ready, ends=True)
                 await node.wait()
+                self._signals.ignore_all_but_stops(asyncio.get_running_loop())
                 self._supervisor.notify(STOPPING=1, STATUS="leaving the cluster")
                 # Time to flush the disk. It is extended only once, because the flush may hang.
                 self._supervisor.extend_timeout(self._load_timeout)
         except UnavailableError:  # stopped during startup, before any peer knew of the node
             self._log.info("node stopped", told=0)
         finally:
+            self._signals.ignore_all_but_stops(asyncio.get_running_loop())  # also after an interrupted start
             self._until_ready.close()
             await background.stop()
             self._supervisor.close()
@@ -220,13 +222,18 @@ def _configure_log(_: BareNode, config: Config) -> None:
     logs.configure(config.log_format, config.log_level)
 
 
+def _require_started(node: BareNode) -> None:
+    if not node.health().started:
+        raise NotReadyError("the node has not started yet")
+
+
 def _set_initial_voters(node: BareNode, config: Config) -> None:
+    _require_started(node)
     node.driver.step(partial(node.engine.set_initial_voters, frozenset(config.initial_voters)))
 
 
 def _set_tags(node: BareNode, config: Config) -> None:
-    if not node.health().started:
-        raise NotReadyError("the node has not started yet")
+    _require_started(node)
     node.driver.step(partial(node.engine.set_tags, dict(config.tags)))
 
 

@@ -6,7 +6,13 @@ import signal
 from functools import cache
 from typing import TYPE_CHECKING
 
-from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, STOP_SIGNALS, USER_SIGNALS, add_loop_handler
+from gossip_grpc.common.platforms.signals import (
+    HANGUP_SIGNALS,
+    STOP_SIGNALS,
+    USER_SIGNALS,
+    add_loop_handler,
+    remove_loop_handler,
+)
 
 if TYPE_CHECKING:
     import asyncio
@@ -37,6 +43,13 @@ class Signals:
             add_loop_handler(loop, number, handler)
         for early in self._early:
             handler(signal.Signals(early))
+
+    def ignore_all_but_stops(self, loop: asyncio.AbstractEventLoop) -> None:
+        """Ignore the other signals until the process ends. A loop that closes would let them kill it."""
+        for number in (*HANGUP_SIGNALS, *USER_SIGNALS):
+            if signal.getsignal(number) is not signal.SIG_IGN:
+                remove_loop_handler(loop, number)
+                signal.signal(number, signal.SIG_IGN)
 
 
 @cache

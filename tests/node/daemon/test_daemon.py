@@ -11,20 +11,21 @@ import socket
 import sys
 from asyncio.subprocess import DEVNULL, PIPE
 from collections.abc import AsyncIterator
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 from typing import Any
 
 import pytest
 
-from gossip_grpc import Node
+from gossip_grpc import Config, Node
 from gossip_grpc.cli.node import node as command_of_click
 from gossip_grpc.client import AsyncClient
 from gossip_grpc.common.platforms.file_limit import MIN_FREE_FILES, is_short_of_files
-from gossip_grpc.errors import GossipError
+from gossip_grpc.errors import GossipError, NotReadyError
 from gossip_grpc.node.daemon.process import LIVE, Exit
 from gossip_grpc.node.daemon.start import read_flags
 from gossip_grpc.node.daemon.supervisor import Supervisor
+from gossip_grpc.node.embedding.bare_node import BareNode
 from gossip_grpc.process.config.node_settings import SETTINGS
 from tests.support.nodes import config
 from tests.support.ports import free_ports
@@ -147,6 +148,27 @@ async def test_sighup_gives_a_node_its_list_of_voters(tmp_path: Path) -> None:
 
 def test_every_live_setting_has_a_function_that_applies_it() -> None:
     assert set(LIVE) == {name for name, setting in SETTINGS.items() if setting.live}
+
+
+@pytest.mark.parametrize("name", ["tags", "initial_voters"])
+def test_a_reload_during_the_start_asks_for_another_one(name: str) -> None:
+    with pytest.raises(NotReadyError, match="has not started yet"):
+        LIVE[name](BareNode(Config()), Config())
+
+
+@pytest.mark.parametrize("name", ["SIGHUP", "SIGUSR1"])
+async def test_a_reload_or_a_rotation_does_not_disturb_a_stop(name: str) -> None:
+    async with spawned(*node(), stderr=PIPE) as process, asyncio.timeout(DEADLINE):
+        await started(process)
+        process.terminate()
+        await logged(process, "node stopped")
+        rest = asyncio.create_task(process.stderr.read())
+        while not rest.done():
+            with suppress(ProcessLookupError):
+                os.kill(process.pid, signal.Signals[name])
+            await asyncio.wait([rest], timeout=0.002)
+        assert b"Traceback" not in rest.result()
+        assert await ended(process) == 0
 
 
 async def test_signals_that_were_ignored_stay_ignored() -> None:
