@@ -235,7 +235,9 @@ def _decode_threshold(name: str, given: int, default: int) -> int:
 
 def _build_probe(target: str, address: str, port: int, *, is_local: bool) -> Callable[[], Awaitable[None]]:
     def invalid_target(problem: str) -> LocalError:
-        shown = re.sub(r"(?s).*@", "...@", target)  # a malformed URL may have a password anywhere before that
+        # A malformed URL may have a password anywhere before an @, and a query may have a token.
+        shown = re.sub(r"(?s)\?.*@.*", "@", target)
+        shown = re.sub(r"(?s)\?.*", "?...", re.sub(r"(?s).*@", "...@", shown))
         return LocalError(f"check.target is {shown[:200]!r}; {problem}", field="check.target")
 
     try:

@@ -20,6 +20,8 @@ from tests.support.timing import shorten
         "http://monitor:hunter2/x@127.0.0.1/health",
         "monitor:hunter2@127.0.0.1/health",
         "ftp://monitor:hunter2@127.0.0.1",
+        "http://127.0.0.1:99999/health?token=hunter2",
+        "ftp://127.0.0.1/health?token=@hunter2",
     ],
 )
 async def test_a_check_with_a_password_is_rejected_without_quoting_it(node, tmp_path, target):
