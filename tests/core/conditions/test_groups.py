@@ -3,6 +3,7 @@
 import pytest
 
 from gossip_grpc.core.conditions.changes import Change, Outcome
+from gossip_grpc.core.conditions.groups import MAX_GATHER_SECONDS
 from gossip_grpc.core.conditions.turns import MAX_LAPSES, MIN_TURN_SECONDS, PAUSE_SECONDS
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
 from gossip_grpc.core.model.records import Kind
@@ -211,3 +212,19 @@ def test_a_strict_put_gets_its_exact_expiry_time():
     end = world.hosts["n1"].store.unix_milliseconds(60.0)
     (record,) = choose(world, Change([], [PutEntry("key", "1", 600_000)], [], expiry_times=(("key", end),))).records
     assert record.lease.expires_at == end
+
+
+def test_after_a_busy_group_the_next_one_waits_briefly_for_as_many_calls():
+    world = start_site()
+    busy = [decide(world, "n1", creation(f"first/{number}")) for number in range(9)]
+    wait_until(world, lambda: all(call.outcome is Outcome.CONFIRMED for call in busy))
+    returned = [decide(world, "n1", creation(f"second/{number}")) for number in range(7)]
+    assert {call.outcome for call in returned} == {Outcome.UNDECIDED}
+    returned.append(decide(world, "n1", creation("second/last")))
+    assert {call.outcome for call in returned} == {Outcome.PENDING}
+    wait_until(world, lambda: returned[-1].outcome is Outcome.CONFIRMED)
+
+    lone = decide(world, "n1", creation("lone"))
+    wait_until(world, lambda: lone.outcome is not Outcome.UNDECIDED, MAX_GATHER_SECONDS + 0.001)
+    wait_until(world, lambda: lone.outcome is Outcome.CONFIRMED)
+    assert decide(world, "n1", creation("next")).outcome is Outcome.PENDING
