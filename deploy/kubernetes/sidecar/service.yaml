@@ -11,4 +11,4 @@ spec:
   publishNotReadyAddresses: true
   selector: {gossip-sidecar: node}
   ports:
-    - {name: peers, port: 7946, targetPort: peers, appProtocol: kubernetes.io/h2c}
+    - {name: peers, port: 7946, targetPort: 7946, appProtocol: kubernetes.io/h2c}
