@@ -18,8 +18,7 @@ TIMEOUT = 120.0
 class Process:
     """One running node, and a client of it."""
 
-    def __init__(self, step: int, address: str, *arguments: str) -> None:
-        program = Path(__file__).with_name(f"step{step}.py")
+    def __init__(self, program: Path, address: str, *arguments: str) -> None:
         self.address = address
         self._process = subprocess.Popen([sys.executable, program, address, *arguments])
         self._channel = grpc.insecure_channel(address, [("grpc.max_reconnect_backoff_ms", 200)])
@@ -34,6 +33,12 @@ class Process:
     def read_state(self) -> Any:
         return self._stub.GetState(pb.Empty(), timeout=TIMEOUT, wait_for_ready=True)
 
+    def wait_started(self) -> None:
+        ready = grpc.channel_ready_future(self._channel)
+        wait_until(lambda: ready.done() or self._process.poll() is not None)
+        if not ready.done():
+            sys.exit(f"the node at {self.address} has not started")
+
     def kill(self) -> None:
         self._process.kill()
         self._process.wait()
@@ -47,14 +52,14 @@ def find_addresses(count: int) -> list[str]:
 
 
 @contextmanager
-def start_nodes(step: int, commands: list[list[str]]) -> Iterator[list[Process]]:
+def start_nodes(program: Path, commands: list[list[str]]) -> Iterator[list[Process]]:
     """Start a node for each command line, and wait until all respond."""
     with ExitStack() as stack:
-        nodes = [Process(step, *command) for command in commands]
+        nodes = [Process(program, *command) for command in commands]
         for node in nodes:
             stack.callback(node.kill)
         for node in nodes:
-            node.read_state()
+            node.wait_started()
         yield nodes
 
 

@@ -63,6 +63,22 @@ def test_each_step_cures_the_failure_of_the_one_before(step, tmp_path):
         assert rates[0] > 10 * max(rates[1:])
 
 
+def test_the_readers_node_fails_until_it_has_the_steps_methods(tmp_path):
+    [start] = re.findall(r"```py\n(.*?)```", (ROOT / "docs/learn/index.md").read_text(), re.DOTALL)
+    (tmp_path / "mine.py").write_text(start.replace("from step0", "from step2"))
+    experiment = "$ python experiment.py 3 mine.py\n"
+    output, _ = run_as_printed(f"{experiment}$ cp step3.py mine.py\n{experiment}", tmp_path)
+    assert re.findall(r"mine.py: (\d+) of 10 edits are lost", output) == ["5", "0"]
+
+
+@pytest.mark.parametrize("page", ["learn/spread.md", "learn/rumors.md", "faults.md"])
+def test_plots_go_into_the_current_folder_where_git_ignores_them(page):
+    plots = re.findall(r"--plot (\S+)", (ROOT / "docs" / page).read_text())
+    assert plots
+    ignored = subprocess.check_output(["git", "check-ignore", *plots], cwd=FOLDER, text=True, timeout=60)
+    assert ignored.split() == plots
+
+
 def test_the_other_nodes_converge_after_grpcurl_has_inspected_the_killed_one(lessons, tmp_path):
     text = "".join(BLOCKS[5:])
     for port, address in zip(("9001", "9002", "9003"), lessons["cluster"].find_addresses(3), strict=True):
