@@ -35,7 +35,8 @@ def _build_method(attribute: griffe.Attribute, call: Any) -> griffe.Function:
         call = call.arguments[1]
     operation_name, *container = call.arguments
     wrapper = attribute.modules_collection[call.function.canonical_path]
-    operation = attribute.modules_collection[operation_name.canonical_path]
+    module, _, function = str(operation_name).partition(".")  # a later method, such as `locks`, may have its name
+    operation = attribute.modules_collection[f"{attribute.module.resolve(module)}.{function}"]
 
     item = operation.returns.slice  # ClientCall[T], Listing[T] or Stream[T]
     variables = {"T": item, "R": ExprSubscript(container[0], item) if container else None}
