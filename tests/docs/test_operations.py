@@ -140,7 +140,7 @@ async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_gui
     await five.power_off()
     six = await prepare(site)
     six.name = five.name
-    await follow(six, "storage.md", "Restoring a cluster")
+    await six.follow(read_sessions("storage.md", "Restoring a cluster")[0].replace("node-1", five.name))
     assert await six.run("gossip-grpc kv get farewell") == "goodbye\n"
 
 

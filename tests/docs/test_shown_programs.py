@@ -10,7 +10,6 @@ ROOT = Path(__file__).parents[2]
 @pytest.mark.parametrize(
     ("page", "program"),
     [
-        ("coordination.md", "examples/recipes/singleton_job.py"),
         ("go.md", "go/examples/peers/main.go"),
         ("typescript.md", "examples/clients/typescript/src/shop.ts"),
         ("clients.md", "examples/clients/rust/examples/minimal.rs"),

@@ -39,7 +39,7 @@ HELD: dict[tuple[str, str], dict[str, Any]] = {
 
 ADVICE = (
     "Give schema.DISK_FORMAT the next number, write the migration from {0} into schema.MIGRATIONS, name the format in "
-    "docs/upgrades.md and CHANGELOG.md, commit, and record a data directory: "
+    "CHANGELOG.md, commit, and record a data directory: "
     ".venv/bin/python -m tests.compatibility.stored"
 )
 
