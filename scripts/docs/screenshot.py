@@ -39,7 +39,8 @@ async def main() -> None:
     try:
         for name in NODES:
             join = ("--join", nodes[0].peer_address) if nodes else ("--http-listen", "127.0.0.1:0")
-            nodes.append(await NodeProcess.start("--node-id", name, "--cluster", "shop", "--profile", "local", *join))
+            flags = ("--in-memory", "--cluster", "shop", "--profile", "local")
+            nodes.append(await NodeProcess.start("--node-id", name, *flags, *join))
         async with nodes[0].client() as client, nodes[WRITER].client() as writer, async_playwright() as playwright:
             for number in range(40):
                 await client.kv.put(f"services/web-{number}", "10.0.0.1:80")
