@@ -129,7 +129,8 @@ SHOWN = set(re.findall(r"images/(\S+\.svg)\)", TEXT))
 
 
 def test_every_plot_is_shown_and_is_made_by_a_command_on_a_page() -> None:
-    made = set(re.findall(r"images/(\S+\.svg)", " ".join(simulations.commands(TEXT))))
+    commands = {page: " ".join(simulations.commands(page.read_text(encoding="utf-8"))) for page in simulations.PAGES}
+    made = {f"{page.stem}/{name}" for page, text in commands.items() for name in re.findall(r"\S+\.svg", text)}
     there = {str(path.relative_to(IMAGES)) for page in simulations.PAGES for path in IMAGES.glob(f"{page.stem}/*")}
     assert made == there == SHOWN
     assert len(made) >= 10
@@ -147,7 +148,7 @@ def test_a_plot_of_the_page_is_small_and_has_no_date(name: str) -> None:
 @pytest.mark.parametrize("name", ["spread/zones.svg", "rumors/course.svg", "spread/interval.svg"])
 def test_documented_plots_and_outputs_match_their_commands(name: str, tmp_path: Path) -> None:
     """Those that take no time; `make theory ARGS=--check` compares all."""
-    (block,) = (match for match in simulations.BLOCK.finditer(TEXT) if name in match[1])
+    (block,) = (match for match in simulations.BLOCK.finditer(TEXT) if Path(name).name in match[1])
     printed = simulations.run(block[1], tmp_path)
     assert simulations.data_of(tmp_path / Path(name).name) == simulations.data_of(IMAGES / name)
     assert block[2] in ("", printed)
