@@ -27,7 +27,7 @@ async def test_nodes_join_through_one_name(platform: str, tmp_path: Path) -> Non
     cluster_key.touch(mode=0o600)
     cluster_key.write_text(CliRunner().invoke(root, ["key", "new"]).stdout)
     [command] = re.findall(r"```sh\n(.*?)```", read_section("cloud.md", platform), re.DOTALL)
-    variable, _, _, *flags = shlex.split(command.replace("\\\n", "").replace("cluster.key", str(cluster_key)))
+    _, _, *flags = shlex.split(command.replace("\\\n", "").replace("cluster.key", str(cluster_key)))
     name = flags[flags.index("--join") + 1].partition(":")[0]
     with Network() as network:
         hosts = [network.add(), network.add()]
@@ -40,7 +40,7 @@ async def test_nodes_join_through_one_name(platform: str, tmp_path: Path) -> Non
                     add = ["ip", "-n", host.namespace, "address", "add", f"{address}/64", "dev", "eth0", "nodad"]
                     await asyncio.to_thread(subprocess.run, add, check=True)
                 (folder := tmp_path / host.namespace).mkdir()
-                prefix = (*host.command(), "env", f"--chdir={folder}", variable, f"GOSSIP_NODE_ID={host.namespace}")
+                prefix = (*host.command(), "env", f"--chdir={folder}", f"GOSSIP_NODE_ID={host.namespace}")
                 nodes.append(await NodeProcess.start(*flags, listen=False, command=prefix))
                 running.push_async_callback(nodes[-1].close)
             for node in nodes:
