@@ -382,20 +382,20 @@ def withhold_dns(service: str) -> None:
 
 
 def install_without_dns() -> None:
-    """Pods without volumes wait for DNS and then form one cluster. A single replica does not wait."""
+    """Pods without volumes wait for DNS, which tells them whether they are alone, and then form one cluster."""
     sizes = {"late": 3, "single": 1}
     for release, replicas in sizes.items():
         withhold_dns(f"{release}-gossip-grpc-peers")
         values = f"--set=replicas={replicas},persistence.enabled=false,settings.bootstrap_window=1"
         run("helm", "install", release, CHART, *IMAGE, values)
-    wait_for_rollout("statefulset/single-gossip-grpc")
-    for pod in pods("late"):
+    for pod in *pods("late"), *pods("single"):
         has_started = "--for=jsonpath={.status.containerStatuses[0].started}=true"
         kubectl("wait", has_started, f"pod/{pod}", f"--timeout={WAIT_TIMEOUT}")
         assert "does not resolve" in ask(pod, "status")
     assert of("late-gossip-grpc", ".status.readyReplicas", "statefulset") in ("", "0")
     kubectl("delete", "configmap", "--selector=withhold-dns")
-    wait_for_rollout("statefulset/late-gossip-grpc")
+    for release in sizes:
+        wait_for_rollout(f"statefulset/{release}-gossip-grpc")
     assert len(members("late-gossip-grpc-0")) == 3
     run("helm", "uninstall", *sizes)  # its `--wait` can fail early on a Service that is still terminating
     selector = f"--selector=app.kubernetes.io/instance in ({','.join(sizes)})"
