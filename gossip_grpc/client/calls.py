@@ -194,6 +194,12 @@ class StreamHealth:
         self.log(logging.WARNING, "%s has ended: %s", self._description, cause)
 
 
+class SnapshotEvents(list[T]):
+    """Consecutive SNAPSHOT events. They have no tokens, so a stream can pass them on like a single one."""
+
+    kind, token = "snapshot", ""
+
+
 @dataclass(frozen=True, slots=True)
 class Stream(Generic[T]):
     """A call with a stream of responses, which lasts until either side closes it.
@@ -216,6 +222,7 @@ class Stream(Generic[T]):
         on_interrupted: called when a call has failed or is moved, before any response of the next one.
         has_instance_lists: whether the items are lists of instances, of which a reader gets only the current one.
         read_batch: converts a batch of responses into a single item, or returns None to leave each of them to `read`.
+        read_snapshot: the `read_batch` of the public methods, whose readers take the events apart again.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -237,6 +244,7 @@ class Stream(Generic[T]):
     on_interrupted: Callable[[], None] | None = None
     has_instance_lists: bool = False
     read_batch: Callable[[Sequence[Any]], T | None] | None = None
+    read_snapshot: Callable[[Sequence[Any]], SnapshotEvents[T] | None] | None = None
 
     @property
     def can_move(self) -> bool:

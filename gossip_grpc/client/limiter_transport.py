@@ -16,8 +16,8 @@ from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
 from gossip_grpc.client.limiter.backend import BackendOptions, LimiterBackend
 from gossip_grpc.client.limiter.node.backends import DaemonBackend, EmbeddedBackend
 from gossip_grpc.client.limiter.node.calls import NodeAnswer
-from gossip_grpc.client.methods import iter_pages
 from gossip_grpc.client.operations import cluster, counters
+from gossip_grpc.client.runners import iter_pages
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision
 from gossip_grpc.errors import GossipError
 from gossip_grpc.gen.gossip.v1 import common_pb2

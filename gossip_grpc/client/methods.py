@@ -4,12 +4,20 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from contextlib import aclosing, closing, suppress
+from dataclasses import replace
 from functools import wraps
 from inspect import Parameter, Signature, signature
 from typing import Any, Concatenate, ParamSpec, TypeVar, cast
 
-from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, Stream
-from gossip_grpc.client.runners import AsyncCallRunner, AsyncStreamRunner, CallRunner, StreamRunner
+from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, SnapshotEvents, Stream
+from gossip_grpc.client.runners import (
+    AsyncCallRunner,
+    AsyncStreamRunner,
+    CallRunner,
+    StreamRunner,
+    iter_pages,
+    iter_pages_async,
+)
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.client.streaming.service_watches import AsyncServiceWatch, ServiceWatch
 from gossip_grpc.errors import KeyNotFoundError
@@ -80,7 +88,7 @@ def async_listing_method(
 
     @_copy_signature(operation)
     def method(self: AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
-        return AsyncResultStream(_iter_pages_async(self, _build_call(method, operation, args, kwargs)), is_listing=True)
+        return AsyncResultStream(iter_pages_async(self, _build_call(method, operation, args, kwargs)), is_listing=True)
 
     return method
 
@@ -106,7 +114,7 @@ def async_collecting_method(
         return into(
             [
                 item
-                async for page in _iter_pages_async(self, _build_call(method, operation, args, kwargs))
+                async for page in iter_pages_async(self, _build_call(method, operation, args, kwargs))
                 for item in page
             ]
         )
@@ -118,7 +126,7 @@ def stream_method(operation: Callable[P, Stream[T]]) -> Callable[Concatenate[Str
 
     @_copy_signature(operation)
     def method(self: StreamRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
-        stream, ending = _build_call(method, operation, args, kwargs), CancelToken()
+        stream, ending = _in_chunks(_build_call(method, operation, args, kwargs)), CancelToken()
         reader: Any = ServiceWatch if stream.has_instance_lists else ResultStream
         return cast("ResultStream[T]", reader(iter_batches(self.stream(stream, ending=ending), _as_list), ending))
 
@@ -131,7 +139,7 @@ def async_stream_method(
 
     @_copy_signature(operation)
     def method(self: AsyncStreamRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
-        stream = _build_call(method, operation, args, kwargs)
+        stream = _in_chunks(_build_call(method, operation, args, kwargs))
         reader: Any = AsyncServiceWatch if stream.has_instance_lists else AsyncResultStream
         return cast("AsyncResultStream[T]", reader(iter_batches_async(self.stream(stream), _as_list)))
 
@@ -155,26 +163,13 @@ async def iter_batches_async(
                 yield convert(event)
 
 
-def _as_list(event: T) -> list[T]:
-    return [event]
+def _in_chunks(stream: Stream[Any]) -> Stream[Any]:
+    """Let a snapshot reach its reader in chunks, because passing on an event costs as much as decoding it."""
+    return replace(stream, read_batch=stream.read_snapshot)
 
 
-def iter_pages(runner: CallRunner, listing: Listing[T]) -> Generator[list[T], None, None]:
-    token = ""
-    while True:
-        items, token = runner.run(listing(token))
-        yield items
-        if not token:
-            return
-
-
-async def _iter_pages_async(runner: AsyncCallRunner, listing: Listing[T]) -> AsyncGenerator[list[T], None]:
-    token = ""
-    while True:
-        items, token = await runner.run(listing(token))
-        yield items
-        if not token:
-            return
+def _as_list(event: T | SnapshotEvents[T]) -> list[T]:
+    return event if isinstance(event, SnapshotEvents) else [event]
 
 
 def _build_call(method: Callable[..., object], operation: Callable[..., T], args: Any, kwargs: Any) -> T:

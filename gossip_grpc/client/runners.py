@@ -1,11 +1,11 @@
-"""The interfaces through which clients and embedded nodes execute operations."""
+"""The interfaces through which clients and embedded nodes execute operations, and the loop over a listing's pages."""
 
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Generator
 from typing import Protocol, TypeVar
 
-from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
+from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, Stream
 
 T = TypeVar("T")
 
@@ -44,3 +44,23 @@ class Runner(CallRunner, StreamRunner, Protocol):
 
 class AsyncRunner(AsyncCallRunner, AsyncStreamRunner, Protocol):
     """Executes unary and streaming calls with asyncio."""
+
+
+def iter_pages(runner: CallRunner, listing: Listing[T]) -> Generator[list[T], None, None]:
+    """Fetch the pages of a listing, each when it is needed."""
+    token = ""
+    while True:
+        items, token = runner.run(listing(token))
+        yield items
+        if not token:
+            return
+
+
+async def iter_pages_async(runner: AsyncCallRunner, listing: Listing[T]) -> AsyncGenerator[list[T], None]:
+    """The asyncio form of `iter_pages`."""
+    token = ""
+    while True:
+        items, token = await runner.run(listing(token))
+        yield items
+        if not token:
+            return

@@ -2,11 +2,14 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from dataclasses import replace
 from typing import Any, cast
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
     DEFAULT_RECONNECT,
+    SnapshotEvents,
     Stream,
     resumable_stream,
 )
@@ -17,7 +20,7 @@ from gossip_grpc.client.operations.fields import (
     read_time,
     read_value,
 )
-from gossip_grpc.client.operations.kv import read_entry
+from gossip_grpc.client.operations.kv import read_entries, read_entry
 from gossip_grpc.client.results import (
     KeyValueEvent,
     KeyValueEventKind,
@@ -38,7 +41,7 @@ def watch_entries(
 
     All changes of an atomic batch except the last have `batch_continues` set.
     """
-    return resumable_stream(
+    stream = resumable_stream(
         lambda stubs: stubs.kv.Watch,
         kv_pb2.KeyValueServiceWatchRequest(
             prefix=checked.check_text("prefix", prefix),
@@ -49,6 +52,7 @@ def watch_entries(
         _reset_entries,
         reconnect=reconnect,
     )
+    return replace(stream, read_snapshot=_read_snapshot)
 
 
 class _UnfrozenEvent:
@@ -72,8 +76,23 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
     return cast("KeyValueEvent", event)
 
 
+def _read_snapshot(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) -> SnapshotEvents[KeyValueEvent] | None:
+    """Decode a batch if it has only SNAPSHOT events, whose entries imply their other fields."""
+    messages = [response.entry for response in batch if response.kind == kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT]
+    if len(messages) < len(batch):
+        return None
+    events, kind = SnapshotEvents[KeyValueEvent](), KeyValueEventKind.SNAPSHOT
+    for entry in read_entries(messages):
+        event: Any = _UnfrozenEvent()
+        event.kind, event.key, event.entry = kind, entry.key, entry
+        event.dot, event.clock = entry.dot, entry.clock
+        event.token = event.cause = ""
+        event.old_value = event.happened_at = event.sync = None
+        event.old_value_omitted = event.batch_continues = False
+        event.__class__ = KeyValueEvent
+        events.append(event)
+    return events
+
+
 def _reset_entries(cause: str) -> KeyValueEvent:
     return KeyValueEvent(KeyValueEventKind.RESET, "", None, None, None, 0, "", cause)
-
-
-# An embedded node recognizes calls by the next readers, and computes their results directly (direct_calls.py).

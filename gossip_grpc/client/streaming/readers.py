@@ -264,7 +264,7 @@ class ResultStream(Generator[T, None, None]):
 
     def __next__(self) -> T:
         buffer = self._buffer
-        if buffer.is_listing and not buffer.is_closed:  # `read` would cost as much as decoding the item
+        if not (buffer.items.maxlen or buffer.is_closed):  # `read` would cost as much as decoding the item
             try:
                 return buffer.items.popleft()
             except IndexError:
@@ -433,7 +433,7 @@ class AsyncResultStream(AsyncGenerator[T, None]):
 
     async def __anext__(self) -> T:
         buffer = self._buffer
-        if buffer.is_listing and buffer.items and not buffer.is_closed:  # as in `ResultStream`
+        if buffer.items and not (buffer.items.maxlen or buffer.is_closed):  # as in `ResultStream`
             return buffer.items.popleft()
         try:
             return await self.read()

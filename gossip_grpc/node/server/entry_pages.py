@@ -15,7 +15,7 @@ from gossip_grpc.node.server.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import PAGE_BYTES, RunningNode, fill_page
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.views import LAST_RESERVED
-from gossip_grpc.node.wire.common import fill_entry
+from gossip_grpc.node.wire.common import refill_entry
 
 _Request: TypeAlias = kv_pb2.KeyValueServiceListRequest
 _Page: TypeAlias = kv_pb2.KeyValueServiceListResponse
@@ -130,16 +130,19 @@ def _iter_items(
 
 async def _encode_page(items: list[_Item], limit: int, request: _Request) -> tuple[_Page, str | None]:
     """Return a page of as many items as fit, without a token, and the first key that did not fit."""
-    page = _Page()
-    entries, keys_only = page.entries, request.keys_only
+    with_value, without_value, keys_only = _Page(), _Page(), request.keys_only
+    filled = refill_entry(with_value.entries.add(), [record for _, record in items if record is not None])
+    name = without_value.entries.add()
 
-    def add_entries(_last: str | None) -> Iterator[tuple[str, kv_pb2.Entry]]:
-        for key, record in items[len(entries) :]:
+    def encode_entries() -> Iterator[tuple[str, bytes]]:
+        for key, record in items:
             if record is None or keys_only:
-                yield key, entries.add(key=key, is_folder=record is None)
+                name.key, name.is_folder = key, record is None
+                yield key, without_value.SerializeToString()
             else:
-                yield key, fill_entry(entries.add(), record)
+                next(filled)
+                yield key, with_value.SerializeToString()
 
-    fitting, following = await fill_page(add_entries, None, limit)
-    del entries[len(fitting) :]
-    return page, following
+    encoded = encode_entries()
+    fitting, following = await fill_page(lambda _: encoded, None, limit, len)
+    return _Page.FromString(b"".join([data for _, data in fitting])), following

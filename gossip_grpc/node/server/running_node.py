@@ -11,6 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from operator import methodcaller
 from pathlib import Path
 from typing import Any, TypeVar
 
@@ -333,18 +334,21 @@ class RunningNode:
 
 
 async def fill_page(
-    items: Callable[[K | None], Iterator[tuple[K, M]]], last: K | None, limit: int
-) -> tuple[list[tuple[K, M]], K | None]:
+    items: Callable[[K | None], Iterator[tuple[K, T]]],
+    last: K | None,
+    limit: int,
+    size_of: Callable[[T], int] = methodcaller("ByteSize"),
+) -> tuple[list[tuple[K, T]], K | None]:
     """Return a page of at least one item, bounded by `limit` and `PAGE_BYTES`, and the next item's key, if any.
 
     Other tasks run in between, and may write. An item that exists throughout appears exactly once, because items are
     read in order.
     """
-    page: list[tuple[K, M]] = []
+    page: list[tuple[K, T]] = []
     size = 0
     while True:
         for number, item in enumerate(items(last), 1):
-            size += item[1].ByteSize()
+            size += size_of(item[1])
             if page and (len(page) == limit or size > PAGE_BYTES):
                 return page, item[0]
             page.append(item)

@@ -28,9 +28,9 @@ class PackedResponses:
         size: their bytes.
     """
 
-    def __init__(self, message: Any) -> None:
+    def __init__(self, message: Any, size: int) -> None:
         self._responses: Iterable[Any] = message.batch
-        self.size: int = message.ByteSize()
+        self.size = size
         is_batch = len(message.batch) > 1 and self.size <= MAX_BATCH_MESSAGE_BYTES
         self.messages: list[Any] = [message] if is_batch else list(message.batch)
 

@@ -35,7 +35,7 @@ from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.wire import common, digests, members
 from gossip_grpc.node.wire.common import encode_moment
 
-CHUNK_ITEMS = 200
+CHUNK_ITEMS = 500
 """Maximum number of keys or set elements in one snapshot chunk."""
 
 CHUNK_BYTES = 64 << 10
@@ -329,16 +329,20 @@ class SetView(_PrefixView[SetUpdate, tuple[str, SortKey], set_pb2.SetServiceWatc
 
 
 def _estimate_chunk(records: list[Record]) -> int:
-    return sum(ITEM_BYTES + 2 * len(record.slot) + len(value_of(record) or "") for record in records)
+    return sum([ITEM_BYTES + 2 * len(record.slot) + len(value_of(record) or "") for record in records])
 
 
 def _encode_snapshot_entries(records: list[Record]) -> PackedResponses:
     message = kv_pb2.KeyValueServiceWatchResponse()
-    add_response, kind = message.batch.add, kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT
-    for record in records:
-        response = add_response(kind=kind, key=record.slot, clock=record.clock)
-        response.dot.CopyFrom(common.fill_entry(response.entry, record).dot)
-    return PackedResponses(message)
+    response = message.batch.add(kind=kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT)
+    dot, origin, parts = response.dot, None, []
+    for record in common.refill_entry(response.entry, records):
+        response.key, response.clock, dot.sequence = record.slot, record.clock, record.sequence
+        if record.origin is not origin:
+            dot.origin.node_id, dot.origin.generation = origin = record.origin
+        parts.append(message.SerializeToString())
+    data = b"".join(parts)
+    return PackedResponses(message.FromString(data), len(data))
 
 
 def _encode_snapshot_element(key: str, place: SortKey) -> set_pb2.SetServiceWatchResponse:

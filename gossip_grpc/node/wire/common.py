@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import base64
 import binascii
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from decimal import Decimal
 from functools import lru_cache
 from heapq import nlargest
@@ -20,7 +20,6 @@ from xxhash import xxh3_64_digest
 
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS
 from gossip_grpc.core.crdt.events import event_of
-from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.model.lamport import MAX_CLOCK
 from gossip_grpc.core.model.limits import (
@@ -30,7 +29,7 @@ from gossip_grpc.core.model.limits import (
     MAX_TTL,
     is_name,
 )
-from gossip_grpc.core.model.records import Dot, Origin, Record, Value
+from gossip_grpc.core.model.records import Dot, Lease, Origin, Record, Value
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.errors import LocalError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, event_pb2, kv_pb2
@@ -218,22 +217,35 @@ def encode_entry(record: Record) -> kv_pb2.Entry:
 
 def fill_entry(entry: kv_pb2.Entry, record: Record) -> kv_pb2.Entry:
     """Fill in an empty entry and return it, which is three times as fast as passing nested messages to constructors."""
-    content = record.content
-    entry.key, entry.clock = str(record.slot), record.clock
-    dot = entry.dot
-    writer, dot.sequence = dot.origin, record.sequence
-    writer.node_id, writer.generation = record.origin
-    if isinstance(content, str):
-        entry.value.text = content
-    elif isinstance(content, bytes):
-        entry.value.data = content
-    else:
-        lease = lease_of(record)
-        entry.value.CopyFrom(encode_value(lease.value))
-        if lease.expires_at:
-            entry.expire_time.CopyFrom(encode_timestamp(lease.expires_at))
-        entry.node_bound = lease.node_bound
+    (_,) = refill_entry(entry, (record,))
     return entry
+
+
+def refill_entry(entry: kv_pb2.Entry, records: Iterable[Record]) -> Iterator[Record]:
+    """Fill in one empty entry with each record in turn, and yield the record.
+
+    Serialized messages merge when they are concatenated. So a caller can build a long list by serializing the entry's
+    parent at each step, which is twice as fast as creating the nested messages of each entry.
+    """
+    value, dot, origin, has_lease = entry.value, entry.dot, None, False
+    for record in records:
+        content = record.content
+        entry.key, entry.clock, dot.sequence = record.slot, record.clock, record.sequence
+        if record.origin is not origin:
+            writer, origin = dot.origin, record.origin
+            writer.node_id, writer.generation = origin
+        if has_lease:
+            entry.ClearField("expire_time")
+            entry.node_bound = False
+        if has_lease := type(content) is Lease:
+            content, expires_at, entry.node_bound, _ = content
+            if expires_at:
+                entry.expire_time.CopyFrom(encode_timestamp(expires_at))
+        if isinstance(content, str):
+            value.text = content
+        else:
+            value.data = content
+        yield record
 
 
 def encode_event(record: Record) -> event_pb2.Event:

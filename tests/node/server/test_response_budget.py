@@ -289,8 +289,8 @@ async def test_a_page_takes_its_room_before_other_tasks_run_while_it_is_half_bui
 async def test_a_listing_that_finds_no_room_stops_before_its_page_is_complete(engine, node, monkeypatch):  # noqa: F811
     await fill_keys(node, 900, 70)
     node.running.clients.responses.add_bytes("other", BOUND)
-    built, fill_entry = [], entry_pages.fill_entry
-    monkeypatch.setattr(entry_pages, "fill_entry", lambda *given: built.append(None) or fill_entry(*given))
+    built, refill_entry = [], entry_pages.refill_entry
+    monkeypatch.setattr(entry_pages, "refill_entry", lambda *given: map(built.append, refill_entry(*given)))
     async with connect(node.client_address, window=MAX_WINDOW) as client:
         client.send(call(1, "List", b""))
         await until(lambda: count_waiters(node))

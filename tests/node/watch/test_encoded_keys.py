@@ -15,14 +15,16 @@ from gossip_grpc import AsyncClient, Client, Node
 from gossip_grpc.client import Dot, Entry, PermissionDeniedError
 from gossip_grpc.client.operations import kv_watches
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, Replica, read_snapshot_chunk
-from gossip_grpc.core.model.records import Kind, Lease
+from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.node.watch import encoded_keys
+from gossip_grpc.node.watch import encoded_keys, views
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.views import KeyValueView
+from gossip_grpc.node.wire.common import encode_dot, encode_entry
 from gossip_grpc.process.security.access import Role, format_entry
 from tests.support.nodes import config, servicers, take, until
+from tests.support.processes import DEADLINE
 from tests.support.samples import A, B, register
 
 
@@ -143,6 +145,40 @@ async def test_a_mirror_decodes_its_snapshot_in_chunks(node: Node, monkeypatch: 
         assert not any(decoded)
         await node.kv.put_many({"k1": "new", "k2": "new"})
         await until(lambda: mirror["k1"] == mirror["k2"] == "new")
+
+
+async def test_a_watch_decodes_its_snapshot_in_chunks(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    def read_blocking() -> list[Any]:
+        with Client(node.client_address) as client, client.kv.watch() as watch:
+            return [watch.read(DEADLINE) for _ in range(300)]
+
+    await node.kv.put_many({f"k{number}": "v" for number in range(299)})
+    await node.kv.put("k1/leased", b"v", ttl=3600, node_bound=True)
+    async with aclosing(node.kv.watch()) as watch:  # an embedded node decodes each event by itself
+        expected = await take(watch, 300)
+    decoded: list[str] = []
+    read_event = kv_watches._read_kv_event  # noqa: SLF001  the cost that a chunk avoids
+    monkeypatch.setattr(
+        kv_watches, "_read_kv_event", lambda response: decoded.append(response.key) or read_event(response)
+    )
+    async with AsyncClient(node.client_address) as client, client.kv.watch() as watch:
+        assert await take(watch, 300) == await asyncio.to_thread(read_blocking) == expected
+        assert not any(decoded)
+        assert (await anext(watch)).kind == "current"
+        await node.kv.put_many({"k1": "new", "k2": "new"})
+        assert [(event.kind, event.old_value) for event in await take(watch, 2)] == [("put", "v")] * 2
+
+
+def test_no_field_of_a_key_shows_in_the_next_one() -> None:
+    contents = ["a", Lease(b"b", 5_000, True, 5_000), "", Lease("d", 6_000, False, 6_000), Lease("e", 0, True), b""]
+    records = [
+        Record(Kind.REGISTER, f"k{number}", (A, B, B)[number % 3], number, number, content)
+        for number, content in enumerate(contents, 1)
+    ]
+    chunk = list(views._encode_snapshot_entries(records))  # noqa: SLF001  a store would hide some of these leases
+    assert [(one.key, one.entry, one.dot, one.clock) for one in chunk] == [
+        (record.slot, encode_entry(record), encode_dot(record), record.clock) for record in records
+    ]
 
 
 @pytest.mark.parametrize(

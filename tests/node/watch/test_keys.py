@@ -670,22 +670,22 @@ async def test_a_watcher_reads_the_log_in_small_batches() -> None:
 
 async def test_a_snapshot_chunk_is_bounded_in_entries_and_bytes() -> None:
     watched = Watched()
-    for number in range(500):
+    for number in range(1100):
         watched.put(f"a{number:03}")
     for number in range(3):
         watched.put(f"b{number}", "x" * 50_000)
-    watched.engine.writes.set_add("s", [f"{number:03}" for number in range(500)], 1.0)
+    watched.engine.writes.set_add("s", [f"{number:03}" for number in range(1100)], 1.0)
     watched.engine.writes.set_add("t", ["1" * 60_000, "2" * 60_000, "3"], 1.0)
-    for number in range(500):
+    for number in range(1100):
         watched.engine.writes.add(f"a{number:03}", 1, 1.0)
 
     def sizes(view: Any) -> list[int]:
         return [len(list(piece)) for piece in view.snapshot_chunks()]
 
-    assert sizes(KeyValueView(watched.store, "a")) == [200, 200, 100]
+    assert sizes(KeyValueView(watched.store, "a")) == [500, 500, 100]
     assert sizes(KeyValueView(watched.store, "b")) == [2, 1]
-    assert sizes(CounterView(watched.store, "")) == [200, 200, 100]
-    assert sizes(SetView(watched.store, "")) == [200, 200, 102, 1]
+    assert sizes(CounterView(watched.store, "")) == [500, 500, 100]
+    assert sizes(SetView(watched.store, "")) == [500, 500, 102, 1]
 
 
 async def test_changes_outside_its_prefix_do_not_make_a_watcher_lag(
