@@ -6,13 +6,14 @@ The node validates values and limits, because they depend on its configuration. 
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from functools import lru_cache
 from math import inf
-from typing import cast
+from typing import Any, TypeVar, cast
 
 from google.protobuf.duration_pb2 import Duration
+from google.protobuf.message import Message
 
 from gossip_grpc.client.results import Durability
 from gossip_grpc.common.arguments import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
@@ -31,6 +32,8 @@ _DURABILITIES: dict[str, common_pb2.Durability.ValueType] = {
     Durability.MEMORY: common_pb2.DURABILITY_MEMORY,
     Durability.DISK: common_pb2.DURABILITY_DISK,
 }
+
+M = TypeVar("M", bound=Message)
 
 
 def encode_value(field: str, given: object) -> common_pb2.Value:
@@ -53,8 +56,15 @@ def encode_content(field: str, given: object) -> common_pb2.Value:
     return encode_value(field, given)
 
 
-def encode_elements(given: tuple[object, ...]) -> list[common_pb2.Value]:
-    return [encode_value(f"elements[{index}]", element) for index, element in enumerate(given)]
+def add_elements(request: M, given: Iterable[object]) -> M:
+    """Fill in a request's `elements` and return it. Building each message apart and copying it takes twice as long."""
+    elements = cast("Any", request).elements
+    for element in given:
+        if type(element) is str and element.isascii():
+            elements.add(text=element)
+        else:
+            elements.append(encode_value(f"elements[{len(elements)}]", element))
+    return request
 
 
 def encode_durability(given: object) -> common_pb2.Durability.ValueType:

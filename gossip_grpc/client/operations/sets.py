@@ -33,7 +33,7 @@ from gossip_grpc.client.results import (
     SetSummary,
     Value,
 )
-from gossip_grpc.gen.gossip.v1 import common_pb2, set_pb2
+from gossip_grpc.gen.gossip.v1 import set_pb2
 
 T = TypeVar("T")
 
@@ -58,20 +58,24 @@ def list_elements(key: str, *, timeout: float | None = None) -> Listing[Value]:
 
 def has_element(key: str, element: Value, *, timeout: float | None = None) -> ClientCall[bool]:
     """Returns whether a set has an element, at a cost that does not depend on its size. Text never equals bytes."""
-    return _check_elements(key, [checked.encode_value("element", element)], lambda found: found[0], timeout)
+    request = set_pb2.SetServiceContainsRequest(
+        key=checked.check_text("key", key), elements=[checked.encode_value("element", element)]
+    )
+    return _check_elements(request, lambda found: found[0], timeout)
 
 
 def has_elements(key: str, *elements: Value, timeout: float | None = None) -> ClientCall[list[bool]]:
     """Returns whether a set has each of up to 1,000 elements, in their order."""
-    return _check_elements(key, checked.encode_elements(elements), list, timeout)
+    request = set_pb2.SetServiceContainsRequest(key=checked.check_text("key", key))
+    return _check_elements(checked.add_elements(request, elements), list, timeout)
 
 
 def _check_elements(
-    key: str, elements: list[common_pb2.Value], read: Callable[[Sequence[bool]], T], timeout: float | None
+    request: set_pb2.SetServiceContainsRequest, read: Callable[[Sequence[bool]], T], timeout: float | None
 ) -> ClientCall[T]:
     return unary_call(
         lambda stubs: stubs.set.Contains,
-        set_pb2.SetServiceContainsRequest(key=checked.check_text("key", key), elements=elements),
+        request,
         lambda response: read(response.found),
         read_session,
         timeout=timeout,
@@ -96,7 +100,6 @@ def add_elements(
     """
     fields: dict[str, Any] = {
         "key": checked.check_text("key", key),
-        "elements": checked.encode_elements(elements),
         "durability": checked.encode_durability(durability),
     }
     is_ephemeral = checked.check_flag("node_bound", node_bound) or ttl is not None
@@ -107,7 +110,7 @@ def add_elements(
         request = set_pb2.SetServiceAddRequest(**fields)
     return unary_call(
         select_method("set", "AddEphemeral" if is_ephemeral else "Add"),
-        request,
+        checked.add_elements(request, elements),
         lambda response: response.added,
         read_session,
         timeout=timeout,
@@ -122,13 +125,12 @@ def remove_elements(
     A call that a node may have received is not retried, because a retry could remove an element that another client has
     added.
     """
+    request = set_pb2.SetServiceRemoveRequest(
+        key=checked.check_text("key", key), durability=checked.encode_durability(durability)
+    )
     return unary_call(
         lambda stubs: stubs.set.Remove,
-        set_pb2.SetServiceRemoveRequest(
-            key=checked.check_text("key", key),
-            elements=checked.encode_elements(elements),
-            durability=checked.encode_durability(durability),
-        ),
+        checked.add_elements(request, elements),
         lambda response: response.removed,
         read_session,
         timeout=timeout,

@@ -95,16 +95,25 @@ class ORSets:
         """Return the visible additions of an element."""
         return [self._records[key, element, origin] for origin in self.elements(key).get(element, ())]
 
-    def stored_additions(self, key: str, element: Value) -> list[Record]:
+    def stored_additions(self, key: str, elements: Iterable[Value]) -> list[Record]:
         """The additions that a removal must cancel: the visible ones, and those that may become visible again."""
-        hidden = [self._records[key, element, origin] for origin in self._hidden.get((key, element), ())]
-        return self.additions(key, element) + hidden
+        visible, hidden = self.elements(key).get, self._hidden.get
+        return [
+            self._records[key, element, origin]
+            for element in elements
+            for origin in (*visible(element, ()), *hidden((key, element), ()))
+        ]
 
     def contains(self, key: str, element: Value, now: float) -> bool:
         """Whether a set has an element. An expired element is absent even before watchers have been notified."""
-        if self._may_have_expired(key, now):
-            return any(not self._leases.has_expired(record, now) for record in self.additions(key, element))
-        return element in self.elements(key)
+        return self.contains_each(key, (element,), now)[0]
+
+    def contains_each(self, key: str, elements: Iterable[Value], now: float) -> list[bool]:
+        """Whether a set `contains` each of several elements."""
+        if not self._may_have_expired(key, now):
+            return list(map(self.elements(key).__contains__, elements))
+        has_expired = self._leases.has_expired
+        return [any(not has_expired(record, now) for record in self.additions(key, element)) for element in elements]
 
     def size(self, key: str, now: float) -> int:
         """The number of elements that a set `contains`."""
@@ -115,7 +124,7 @@ class ORSets:
         for element in elements:
             for record in self.additions(key, element):
                 self._lower_deadlines(record)
-        return sum(self.contains(key, element, now) for element in elements)
+        return sum(self.contains_each(key, elements, now))
 
     def iter_elements(self, key: str, last: SortKey | None, now: float) -> Iterator[Value]:
         """Iterate in order over the elements after `last` that a set `contains`. Do not modify the set meanwhile."""
@@ -149,13 +158,16 @@ class ORSets:
 
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
         """Update the set's elements and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
-        key, element, origin = cause.slot
-        was_visible = old is not None and (self._leases.remove_lease(old) if old.is_lease else not old.content[1])
-        is_visible = new is not None and (self._leases.add_lease(new, now) if new.is_lease else not new.content[1])
-        is_hidden = new is not None and not is_visible and new.is_lease and not new.is_released
-        self._set_hidden(key, element, origin, is_hidden=is_hidden)
-        if new is not None and is_visible:
-            self._lower_deadlines(new)
+        was_visible = old is not None and not old.content[1]
+        is_visible = new is not None and not new.content[1]
+        if old is not None and old.lease is not None:  # only a lease can be hidden, or have a deadline
+            was_visible = self._leases.remove_lease(old)
+            self._set_hidden(*cause.slot, is_hidden=False)
+        if new is not None and new.lease is not None:
+            is_visible = self._leases.add_lease(new, now)
+            self._set_hidden(*cause.slot, is_hidden=not (is_visible or new.is_released))
+            if is_visible:
+                self._lower_deadlines(new)
         if was_visible != is_visible:
             self._set_visible(cause, UpdateCause.WRITTEN, is_visible=is_visible)
 
@@ -203,9 +215,8 @@ class ORSets:
     def _unindex_addition(self, key: str, element: Value, origin: Origin) -> bool:
         """Unindex an addition. Returns whether that removed the element from the set."""
         elements = self._sets[key]
-        remaining = tuple(other for other in elements[element] if other != origin)
-        if remaining:
-            elements[element] = remaining
+        if len(origins := elements[element]) > 1:
+            elements[element] = tuple(other for other in origins if other != origin)
             return False
         del elements[element]
         order = self._orders.get(key)

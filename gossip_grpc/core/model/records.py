@@ -31,6 +31,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Mapping, Sequence
 from enum import IntEnum
+from functools import lru_cache
 from typing import Any, NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -53,6 +54,8 @@ class Kind(IntEnum):
 
 # Each lookup of Kind.REGISTER costs 70 ns, and merging one record would take four of them.
 _REGISTER, _SET_ELEMENT, _EVENT, _VOID = Kind.REGISTER, Kind.SET_ELEMENT, Kind.EVENT, Kind.COUNTER_VOID
+
+_KIND_NUMBERS = {kind: str(kind.value) for kind in Kind}
 
 _new_tuple = tuple.__new__
 
@@ -544,8 +547,7 @@ def wins(new: Record, old: Record) -> bool:
 
 def fingerprint_of_registers(origin: Origin, records: Iterable[Record]) -> int:
     """Return the sum of the fingerprints of one origin's register records. Text values take a path twice as fast."""
-    node_id = origin.node_id
-    writer = f"{origin.generation} {len(node_id)} {node_id}"
+    writer = _name_origin(origin)
     hashes: list[int] = [
         xxh3_64_intdigest(
             f"1 {record.clock} {record.sequence} {writer} {len(record.slot)} {record.slot}T{record.content}".encode()
@@ -566,30 +568,34 @@ def fingerprint(record: Record) -> int:
     content = record.content
     if type(content) is Lease:
         return 0
-    origin = record.origin
-    node_id = origin.node_id
-    slot = record.slot
-    if record.kind is _REGISTER:
-        head = f"1 {record.clock} {record.sequence} {origin.generation} {len(node_id)} {node_id} {len(slot)} {slot}"
+    kind, slot, writer = record.kind, record.slot, _name_origin(record.origin)
+    if kind is _REGISTER:
+        head = f"1 {record.clock} {record.sequence} {writer} {len(slot)} {slot}"
         if type(content) is str:
             return xxh3_64_intdigest(f"{head}T{content}".encode())
         return xxh3_64_intdigest(content, xxh3_64_intdigest(f"{head}B".encode()))
-    head = f"{int(record.kind)} {record.clock} {record.sequence} {origin.generation} {len(node_id)} {node_id}"
     key = slot[0]
-    if type(key) is Window or (record.kind is _SET_ELEMENT and record.is_lease):
+    if type(key) is Window or (kind is _SET_ELEMENT and len(content) > 2):
         return 0
-    if record.kind is _VOID:
+    head = f"{_KIND_NUMBERS[kind]} {record.clock} {record.sequence} {writer} {len(key)} {key}"
+    if kind is _VOID:
         amount, *additions = slot[1:]
-        body = f"{head} {len(key)} {key} {amount}"
+        body = f"{head} {amount}"
         for actor, mark in additions:
-            body += f" {actor.generation} {len(actor.node_id)} {actor.node_id} {mark[0]} {mark[1]}"
+            body += f" {_name_origin(actor[:2])} {mark[0]} {mark[1]}"
             body += "".join(f" @{first}" for first in actor[2:])
         return xxh3_64_intdigest(body.encode())
     actor = slot[-1]
-    body = f"{head} {len(key)} {key} {actor.generation} {len(actor.node_id)} {actor.node_id} {content[0]} {content[1]}"
-    for extra in content[2:] + actor[2:]:
-        body += f" {extra}"
-    if record.kind is _SET_ELEMENT:
+    body = f"{head} {_name_origin(actor[:2])} {content[0]} {content[1]!s}"
+    if kind is _SET_ELEMENT:
         order, element = value_sort_key(slot[1])
         return xxh3_64_intdigest(element, xxh3_64_intdigest(f"{body} {order}".encode()))
+    for extra in content[2:] + actor[2:]:
+        body += f" {extra}"
     return xxh3_64_intdigest(body.encode())
+
+
+@lru_cache(1024)
+def _name_origin(origin: tuple[str, int]) -> str:
+    node_id, generation = origin
+    return f"{generation} {len(node_id)} {node_id}"

@@ -34,6 +34,11 @@ READ_BATCH_SIZE = 256
 MAX_STATEMENT_BYTES = 256 << 10
 """The approximate bytes of values in one statement. SQLite copies them, and keeps the copies with the statement."""
 
+MIN_SHARING_ROWS = 100
+"""The fewest rows whose common values are bound only once. Each combination of such columns needs its own statement."""
+
+_SHAREABLE_COLUMNS = frozenset({"origin", "kind", "area", "key", "about", "second", "since", "aging_since"})
+
 _IS_PLAIN_VALUE = (
     f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND value IS NOT NULL AND expires_at IS NULL "
     "AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
@@ -124,13 +129,24 @@ def insert_records(
         for records in values.values():
             insert_run(connection, origins, KeyRun(records), offsets)
         for similar in rows.values():
-            insert_columns(connection, {}, used_columns(similar))
+            columns = used_columns(similar)
+            shared = _find_shared_values(columns) if len(similar) >= MIN_SHARING_ROWS else {}
+            insert_columns(connection, shared, {name: columns[name] for name in columns if name not in shared})
+
+
+def _find_shared_values(columns: Mapping[str, Sequence[Any]]) -> dict[str, object]:
+    """Return the values that all rows have in common, as the elements that one call adds to a set do."""
+    return {
+        name: column[0]
+        for name, column in columns.items()
+        if name in _SHAREABLE_COLUMNS and column[0] == column[-1] and column.count(column[0]) == len(column)
+    }
 
 
 def used_columns(rows: Sequence[Row]) -> dict[str, Sequence[Any]]:
     """Return the columns of whole rows by name, without those that are NULL in all of them."""
     columns = zip(schema.RECORD_COLUMNS, zip(*rows, strict=True), strict=False)  # a checksum may follow
-    return {name: column for name, column in columns if column.count(None) < len(column)}
+    return {name: column for name, column in columns if column[0] is not None or column.count(None) < len(column)}
 
 
 def insert_run(connection: sqlite3.Connection, origins: OriginTable, run: KeyRun, offsets: ClockOffsets) -> None:

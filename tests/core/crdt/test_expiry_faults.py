@@ -76,7 +76,7 @@ def deleted_counters_stay() -> list[Patch]:
 
 
 def removal_misses_hidden_elements() -> list[Patch]:
-    return [(ORSets, "stored_additions", ORSets.additions)]
+    return [(ORSets, "stored_additions", ORSets.list_additions)]
 
 
 FIRST_SEEDS = {no_new_epoch: 19, counters_are_purged_unsettled: 16, purges_raise_no_floor: 36}

@@ -9,7 +9,18 @@ import pytest
 from hypothesis import assume, given
 from hypothesis import strategies as st
 
-from gossip_grpc.core.model.records import Dot, Kind, Member, Origin, Record, fingerprint, wins
+from gossip_grpc.core.model.records import (
+    Addition,
+    Deletion,
+    Dot,
+    Epoch,
+    Kind,
+    Member,
+    Origin,
+    Record,
+    fingerprint,
+    wins,
+)
 from tests.support import samples
 from tests.support.samples import A, B, addition, lease, member, register, removal, reset, share
 
@@ -128,6 +139,11 @@ def test_no_key_gives_a_register_the_fingerprint_of_a_counter() -> None:
         (reset("k", B, (5, 2)), "d166a1ee528fa028"),
         (addition("s", "e"), "c90591316578e7d7"),
         (addition("s", b"e"), "c82900684694807b"),
+        (Record(Kind.COUNTER_RESET, ("k", Epoch(*B, 7)), A, 3, 4, Deletion(5, 2)), "aef0cea922282add"),
+        (
+            Record(Kind.COUNTER_VOID, ("k", 5, Addition(A, (5, 0)), Addition(Epoch(*B, 7), (6, 1))), A, 3, 4, None),
+            "4606384f62fff8c8",
+        ),
     ],
 )
 def test_fingerprints_are_the_same_on_every_machine(record: Record, known: str) -> None:

@@ -29,6 +29,21 @@ async def test_a_repeated_reset_or_removal_has_no_dots_and_covers_the_first_one(
             assert second.clock >= first.clock
 
 
+async def test_the_token_of_many_elements_is_short_and_covers_them_all():
+    elements = [{"text": str(number)} for number in range(1000)]
+    async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
+        sets, store = set_pb2_grpc.SetServiceStub(channel), node.engine.store
+        for write, request in [
+            (sets.Add, set_pb2.SetServiceAddRequest(key="key", elements=elements)),
+            (sets.AddEphemeral, set_pb2.SetServiceAddEphemeralRequest(key="key", elements=elements, node_bound=True)),
+            (sets.Remove, set_pb2.SetServiceRemoveRequest(key="key", elements=elements)),
+        ]:
+            session = (await write(request)).session
+            last = store.get(Kind.SET_ELEMENT, ("key", "999", store.origin)).sequence
+            assert [dot.sequence for dot in session.complete] == [last - 4]
+            assert [dot.sequence for dot in session.dots] == [last - 3, last - 2, last - 1, last]
+
+
 async def test_an_earlier_removal_above_a_gap_stays_a_dot():
     async with Node(config("crashed")) as crashed:
         await crashed.set.add("key", "element")

@@ -97,6 +97,20 @@ def test_the_invariants_cover_the_records_of_a_run() -> None:
     assert len(invariants.find_violations()) == 1
 
 
+@pytest.mark.parametrize("odd_one", [None, 0, 60, 119])
+async def test_rows_that_share_columns_are_read_back(tmp_path: Path, odd_one: int | None) -> None:
+    def change_elements(*, is_removed: bool) -> None:
+        for number in range(120):
+            key, adder = ("other", B) if number == odd_one else ("set", one.store.origin)
+            one.store.write(Kind.SET_ELEMENT, (key, str(number), adder), (number + 1, is_removed), 0.0)
+
+    for is_removed in False, True:
+        async with followed(tmp_path) as one:
+            change_elements(is_removed=is_removed)
+            await one.save()
+        await assert_restarts_as(tmp_path, one.store)
+
+
 def change_keys(one: Followed) -> None:
     one.store.merge([register("k1", "overwritten", B, 100), register("k2", None, B, 101)], 0.0)
     one.store.write(Kind.REGISTER, "k3", "from another node", 0.0)

@@ -11,9 +11,9 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import compress, islice
-from typing import Any
+from typing import Any, TypeVar
 
-from gossip_grpc.common.session_tokens import MAX_ENTRIES
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS
 from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS, RESERVED_PREFIX, is_internal_key
@@ -54,6 +54,10 @@ _MAX_REMOVAL_LOOKUPS = 20_000
 
 _ENTRIES_PER_STEP = 1_000
 """Number of entries that are validated before yielding to other tasks."""
+
+W = TypeVar(
+    "W", set_pb2.SetServiceAddResponse, set_pb2.SetServiceAddEphemeralResponse, set_pb2.SetServiceRemoveResponse
+)
 
 
 class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
@@ -295,6 +299,12 @@ async def _decode_batch(node: RunningNode, request: kv_pb2.KeyValueServicePutMan
     return entries
 
 
+def _with_dots(response: W, records: list[Record]) -> tuple[W, list[Dot]]:
+    """Return a response with the dots of its last writes. Its session covers the others, as a client's token would."""
+    response.session.complete.extend(map(common.encode_dot, records[-MAX_EXACT_DOTS - 1 : -MAX_EXACT_DOTS]))
+    return response, [record.dot for record in records[-MAX_EXACT_DOTS:]]
+
+
 class SetServicer(set_pb2_grpc.SetServiceServicer):
     """Serves SetService."""
 
@@ -335,14 +345,14 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
         await self._node.sessions.wait_for_session(request, context)
         sets, now = self._node.engine.store.sets, self._node.driver.now()
         elements = self._decode_all_elements(request, held=True)
-        found = [sets.contains(request.key, element, now) for element in elements]
+        found = sets.contains_each(request.key, elements, now)
         session = common.encode_read_session(sets.list_additions(request.key, compress(elements, found)))
         return set_pb2.SetServiceContainsResponse(found=found, session=session)
 
     async def Add(self, request: set_pb2.SetServiceAddRequest, context: Any) -> set_pb2.SetServiceAddResponse:
         def add(now: float) -> tuple[set_pb2.SetServiceAddResponse, list[Dot]]:
-            added, dots = self._add_elements(request, now)
-            return set_pb2.SetServiceAddResponse(added=added), dots
+            added, records = self._add_elements(request, now)
+            return _with_dots(set_pb2.SetServiceAddResponse(added=added), records)
 
         return await self._node.write(request, context, add)
 
@@ -355,19 +365,18 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
                 raise LocalError(
                     "ttl is not set; give ttl or node_bound, or call Add for permanent elements", field="ttl"
                 )
-            added, dots = self._add_elements(request, now, ttl=ttl, node_bound=request.node_bound)
-            return set_pb2.SetServiceAddEphemeralResponse(added=added), dots
+            added, records = self._add_elements(request, now, ttl=ttl, node_bound=request.node_bound)
+            return _with_dots(set_pb2.SetServiceAddEphemeralResponse(added=added), records)
 
         return await self._node.write(request, context, add)
 
     def _add_elements(
         self, request: Any, now: float, *, ttl: int = 0, node_bound: bool = False
-    ) -> tuple[int, list[Dot]]:
-        """Add a request's elements. Returns how many were new, and the dots of the writes."""
+    ) -> tuple[int, list[Record]]:
+        """Add a request's elements. Returns how many were new, and the writes."""
         engine, key, elements = self._node.engine, request.key, self._decode_elements(request)
-        added = sum(not engine.store.sets.contains(key, element, now) for element in elements)
-        records = engine.writes.set_add(key, elements, now, ttl=ttl, node_bound=node_bound)
-        return added, [record.dot for record in records]
+        added = engine.store.sets.contains_each(key, elements, now).count(False)
+        return added, engine.writes.set_add(key, elements, now, ttl=ttl, node_bound=node_bound)
 
     async def Remove(self, request: set_pb2.SetServiceRemoveRequest, context: Any) -> set_pb2.SetServiceRemoveResponse:
         engine = self._node.engine
@@ -375,19 +384,20 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
         def remove(now: float) -> tuple[set_pb2.SetServiceRemoveResponse, list[Dot]]:
             elements = self._decode_elements(request, held=True)
             store = engine.store
-            stored = (store.sets.stored_additions(request.key, element) for element in elements)
-            removed = sum(any(not store.leases.has_expired(one, now) for one in additions) for additions in stored)
-            earlier = self._find_removals(request.key, elements)
+            stored = store.sets.stored_additions(request.key, elements)
+            removed = len({record.slot[1] for record in stored if not store.leases.has_expired(record, now)})
+            held = {record.slot[1] for record in stored}
+            earlier = self._find_removals(request.key, [element for element in elements if element not in held])
             records = engine.writes.set_remove(request.key, elements, now)
-            dots = [record.dot for record in records]
-            return set_pb2.SetServiceRemoveResponse(removed=removed), earlier[: max(MAX_ENTRIES - len(dots), 0)] + dots
+            response, dots = _with_dots(set_pb2.SetServiceRemoveResponse(removed=removed), records)
+            return response, earlier[: MAX_ENTRIES - len(dots)] + dots
 
         return await write_removal(self._node, request, context, remove)
 
-    def _find_removals(self, key: str, elements: list[Value]) -> list[Dot]:
+    def _find_removals(self, key: str, gone: list[Value]) -> list[Dot]:
         """Return the earlier removals of the elements that are gone already, so that the session covers them too."""
         store = self._node.engine.store
-        if not (gone := [element for element in elements if not store.sets.stored_additions(key, element)]):
+        if not gone:
             return []
         origins = sorted(store.coverage.recent_origins(), key=lambda origin: -origin.generation)
         slots = islice(((key, element, origin) for origin in origins for element in gone), _MAX_REMOVAL_LOOKUPS)
