@@ -218,20 +218,21 @@ class SharedOptions:
 
         return self._create_runner(CommandClient)
 
-    def run_call(self, call: ClientCall[T]) -> T:
-        """Execute a single operation. This imports half as much as `client`."""
+    def runner(self) -> CommandRunner:
+        """Create a client that has no methods, but executes operations. This imports half as much as `client`."""
         from gossip_grpc.cli.command_runner import CommandRunner  # noqa: PLC0415 - see the module docstring
 
-        with self._create_runner(CommandRunner) as runner:
+        return self._create_runner(CommandRunner)
+
+    def run_call(self, call: ClientCall[T]) -> T:
+        """Execute a single operation."""
+        with self.runner() as runner:
             return runner.run(call)
 
     def collect_listing(self, listing: Listing[T]) -> list[T]:
-        """Fetch all pages of a listing. Like `run_call`, this imports less than `client`."""
-        from gossip_grpc.cli.command_runner import CommandRunner  # noqa: PLC0415 - see the module docstring
-        from gossip_grpc.client.methods import iter_pages  # noqa: PLC0415 - see the module docstring
-
-        with self._create_runner(CommandRunner) as runner:
-            return [item for page in iter_pages(runner, listing) for item in page]
+        """Fetch all pages of a listing."""
+        with self.runner() as runner:
+            return list(runner.iter_items(listing))
 
     def _create_runner(self, kind: type[R]) -> R:
         import logging  # noqa: PLC0415 - see the module docstring

@@ -209,10 +209,14 @@ def delete(
       gossip-grpc counter delete hits
       gossip-grpc counter delete --prefix page/
     """
-    with settings.client() as client:
-        chosen = several.select_keys(keys, prefix, yes, client.counter.list, verb="delete")
+    from gossip_grpc.client.operations import counters  # noqa: PLC0415 - imports gRPC
+
+    with settings.runner() as client:
+        chosen = several.select_keys(
+            keys, prefix, yes, lambda prefix: client.iter_items(counters.list_counters(prefix)), verb="delete"
+        )
         found = several.apply_to_keys(
-            chosen, lambda key: client.counter.delete(key, durability=durability).found, done="deleted"
+            chosen, lambda key: client.run(counters.delete_counter(key, durability=durability)).found, done="deleted"
         )
     if settings.json:
         show.as_json({"deleted": found, "session": str(client.session)})

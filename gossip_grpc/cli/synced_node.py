@@ -13,7 +13,7 @@ from gossip_grpc.cli.base import EXIT_UNAVAILABLE, SharedOptions, fail
 from gossip_grpc.errors import GossipError
 
 if TYPE_CHECKING:
-    from gossip_grpc.client import Client
+    from gossip_grpc.cli.command_runner import CommandRunner
 
 allow_unsynced_option = click.option(
     "--allow-unsynced", is_flag=True, help="Accept a node that is not in sync, and so may lack writes of other nodes."
@@ -23,16 +23,16 @@ allow_unsynced_option = click.option(
 @contextmanager
 def connect_to_synced_node(
     settings: SharedOptions, *, allow_unsynced: bool, remedy: str = "Use another node, or --allow-unsynced"
-) -> Iterator[Client]:
+) -> Iterator[CommandRunner]:
     """Yield a client of a node that is in sync, or else exit. With `allow_unsynced`, any node is the last resort."""
     with ExitStack() as stack:
-        client = stack.enter_context(settings.client())
+        client = stack.enter_context(settings.runner())
         problem, chosen = _describe_problem(client), client
         # A client of one address cannot fail over to a node that is not in sync.
         others = [address for address in client.addresses if address != client.address]
         for address in [client.address, *others] if others else []:
             with suppress(GossipError):
-                candidate = stack.enter_context(replace(settings, address=(address,)).client())
+                candidate = stack.enter_context(replace(settings, address=(address,)).runner())
                 if not _describe_problem(candidate):
                     problem, chosen = "", candidate
                     break
@@ -41,6 +41,8 @@ def connect_to_synced_node(
         yield chosen
 
 
-def _describe_problem(client: Client) -> str:
-    status = client.status()
+def _describe_problem(client: CommandRunner) -> str:
+    from gossip_grpc.client.operations.cluster import get_status  # noqa: PLC0415 - imports gRPC
+
+    status = client.run(get_status())
     return f"node {status.node_id} {status.sync.problem}" if status.sync and status.sync.problem else ""

@@ -2,39 +2,39 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping
-from dataclasses import fields
-from typing import Any, TypeVar
+from collections.abc import Callable, Mapping
+from typing import TypeVar
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
-    DEFAULT_RECONNECT,
     ClientCall,
-    Listing,
     Stream,
-    paged_call,
-    resumable_stream,
     unary_call,
 )
-from gossip_grpc.client.operations.fields import enum_reader, read_origin, read_seconds, read_sync, read_time
-from gossip_grpc.client.results import (
-    ClientInfo,
-    ClientList,
-    DataUsage,
-    Durability,
+from gossip_grpc.client.operations.fields import (
+    enum_reader,
+    read_dataclass,
+    read_origin,
+    read_seconds,
+    read_sync,
+    read_time,
+)
+from gossip_grpc.client.operations.members import read_member
+from gossip_grpc.client.results.clients import ClientInfo, ClientList
+from gossip_grpc.client.results.data import Durability
+from gossip_grpc.client.results.members import (
     Explanation,
-    GossipCounters,
-    LimitUse,
-    Member,
     MemberAccusation,
-    MemberEvent,
-    MemberEventKind,
-    MemberStatus,
     Monitor,
     MonitorPhase,
     MonitorView,
     Pong,
     SeedContact,
+)
+from gossip_grpc.client.results.status import (
+    DataUsage,
+    GossipCounters,
+    LimitUse,
     Status,
     StorageStatus,
     UnconfirmedWrites,
@@ -45,10 +45,7 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 
 T = TypeVar("T")
 
-_read_member_status = enum_reader(cluster_pb2.MemberStatus, MemberStatus)
 _read_phase = enum_reader(cluster_pb2.MonitorPhase, MonitorPhase)
-_read_kind = enum_reader(cluster_pb2.MemberEventKind, MemberEventKind)
-_NUMBERS = {str(_read_member_status(number)): number for number in cluster_pb2.MemberStatus.values() if number}
 
 
 def get_status(*, timeout: float | None = None) -> ClientCall[Status]:
@@ -61,36 +58,6 @@ def get_status(*, timeout: float | None = None) -> ClientCall[Status]:
         lambda stubs: stubs.cluster.GetStatus,
         cluster_pb2.ClusterServiceGetStatusRequest(),
         _read_status,
-        timeout=timeout,
-    )
-
-
-def list_members(
-    *,
-    statuses: Iterable[str] = (),
-    zone: str | None = None,
-    tags: Mapping[str, str] | None = None,
-    timeout: float | None = None,
-) -> Listing[Member]:
-    """Return the members that the connected node knows, including itself, ordered by node id.
-
-    Args:
-        statuses: only members with one of these statuses: `"alive"`, `"suspect"`, `"dead"` or `"left"`.
-        zone: only members in this zone. An empty string selects members without a zone.
-        tags: only members that have all of these tags.
-        timeout: the deadline in seconds for each page; None for the client's default.
-    """
-    numbers = _status_numbers(statuses)
-    zone = None if zone is None else checked.check_text("zone", zone)
-    if tags is not None and not tags:
-        raise checked.invalid_argument("tags", "is empty; name at least one tag, or pass None to list all")
-    tags = checked.check_tags(tags or {})
-    return paged_call(
-        lambda stubs: stubs.cluster.ListMembers,
-        lambda token: cluster_pb2.ClusterServiceListMembersRequest(
-            page_token=token, statuses=numbers, zone=zone, tags=tags
-        ),
-        lambda response: map(_read_member, response.members),
         timeout=timeout,
     )
 
@@ -130,42 +97,6 @@ def explain_member(node_id: str, *, timeout: float | None = None) -> ClientCall[
         cluster_pb2.ClusterServiceExplainMemberRequest(node_id=checked.check_text("node_id", node_id)),
         _read_explanation,
         timeout=timeout,
-    )
-
-
-def watch_members(
-    token: str = "", *, reconnect: float = DEFAULT_RECONNECT, report_sync: bool = False
-) -> Stream[MemberEvent]:
-    """Watch membership: iterate over a snapshot of all members, and then over every change, until closed.
-
-    The stream sends a SNAPSHOT event for each member, then CURRENT, and then ALIVE, UPDATED, SUSPECT, DEAD, LEFT and
-    FORGOTTEN events as the connected node observes them.
-
-    If the connection is lost or you read too slowly, the watch resumes automatically, at another node if necessary. If
-    events may have been missed, it sends RESET and a new snapshot. The client's timeout applies only to the first
-    connection.
-
-    Args:
-        token: the `token` of the last event of an earlier watch, to resume after it. If the node no longer has the
-            later events, the stream starts with RESET and a snapshot.
-        reconnect: seconds for which an interrupted watch tries to resume; by default forever. With 0 it raises the
-            error instead.
-        report_sync: also send a SYNC event whenever the node's sync status changes.
-
-    Raises:
-        UnavailableError: the watch could not resume within `reconnect` seconds. Continue with
-            `metadata["resume_token"]`, if present.
-        ResourceExhaustedError: the node has too many watchers, or you read too slowly (reason `SLOW_WATCHER`) and the
-            watch could not resume.
-    """
-    return resumable_stream(
-        lambda stubs: stubs.cluster.WatchMembers,
-        cluster_pb2.ClusterServiceWatchMembersRequest(
-            resume_token=checked.check_text("token", token), report_sync=checked.check_flag("report_sync", report_sync)
-        ),
-        _read_event,
-        _reset_event,
-        reconnect=reconnect,
     )
 
 
@@ -270,26 +201,8 @@ def diagnose() -> Stream[tuple[str, str]]:
     )
 
 
-def _read_dataclass(kind: type[T], message: object, **converted: object) -> T:
-    """Convert a message to a dataclass. Fields not in `converted` have the same name and type in both."""
-    result: Any = kind
-    copied = {field.name: getattr(message, field.name) for field in fields(result) if field.name not in converted}
-    return kind(**copied, **converted)
-
-
-def _read_member(member: cluster_pb2.Member) -> Member:
-    return _read_dataclass(
-        Member,
-        member,
-        tags=dict(member.tags),
-        status=_read_member_status(member.status),
-        phi=member.phi if member.HasField("phi") else None,
-        status_age_seconds=read_seconds(member.status_age),
-    )
-
-
 def _read_client(client: cluster_pb2.ClientInfo) -> ClientInfo:
-    return _read_dataclass(
+    return read_dataclass(
         ClientInfo, client, age_seconds=read_seconds(client.age), idle_seconds=read_seconds(client.idle)
     )
 
@@ -307,7 +220,7 @@ def _read_view(view: cluster_pb2.MonitorView) -> MonitorView:
 
 def _read_explanation(response: cluster_pb2.ClusterServiceExplainMemberResponse) -> Explanation:
     return Explanation(
-        member=_read_member(response.member),
+        member=read_member(response.member),
         monitors=tuple(
             Monitor(one.node_id, one.client_address, _read_view(one.view) if one.HasField("view") else None)
             for one in response.monitors
@@ -323,25 +236,14 @@ def _read_explanation(response: cluster_pb2.ClusterServiceExplainMemberResponse)
     )
 
 
-def _read_event(response: cluster_pb2.ClusterServiceWatchMembersResponse) -> MemberEvent:
-    return MemberEvent(
-        kind=_read_kind(response.kind),
-        member=_read_member(response.member) if response.HasField("member") else None,
-        cause=response.cause,
-        token=response.resume_token,
-        happened_at=read_time(response, "observe_time"),
-        sync=read_sync(response),
-    )
-
-
 def _read_storage(storage: cluster_pb2.StorageStatus) -> StorageStatus:
     on_disk = storage.default_durability == common_pb2.DURABILITY_DISK
-    return _read_dataclass(StorageStatus, storage, default_durability=Durability.DISK if on_disk else Durability.MEMORY)
+    return read_dataclass(StorageStatus, storage, default_durability=Durability.DISK if on_disk else Durability.MEMORY)
 
 
 def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Status:
     coverage = [(read_origin(item.origin), item) for item in response.coverage]
-    return _read_dataclass(
+    return read_dataclass(
         Status,
         response,
         coverage={origin: item.sequence for origin, item in coverage},
@@ -351,7 +253,7 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
             if item.above
         },
         uptime_seconds=read_seconds(response.uptime),
-        gossip=_read_dataclass(GossipCounters, response.gossip, repairs=dict(response.gossip.repairs)),
+        gossip=read_dataclass(GossipCounters, response.gossip, repairs=dict(response.gossip.repairs)),
         last_round_age_seconds=read_time(response, "last_round_age"),
         limits={use.name: LimitUse(use.used if use.HasField("used") else None, use.limit) for use in response.limits},
         usage={use.data_type: DataUsage(use.records, use.memory_bytes) for use in response.usage},
@@ -386,19 +288,4 @@ def _read_unconfirmed(writes: cluster_pb2.UnconfirmedWrites) -> UnconfirmedWrite
 
 def _read_zone(zone: cluster_pb2.ZoneStatus) -> ZoneStatus:
     via = zone.via if zone.HasField("via") else None
-    return _read_dataclass(ZoneStatus, zone, via=via, round_trip_seconds=read_time(zone, "round_trip"))
-
-
-def _status_numbers(given: Iterable[object]) -> list[cluster_pb2.MemberStatus.ValueType]:
-    # A single string is iterable too, but means one status.
-    words = [given] if isinstance(given, str) else list(given)
-    for index, word in enumerate(words):
-        if not isinstance(word, str) or word not in _NUMBERS:
-            raise checked.invalid_argument(
-                f"statuses[{index}]", f"must be one of {', '.join(_NUMBERS)}, not {str(word)!r}"
-            )
-    return [_NUMBERS[str(word)] for word in words]
-
-
-def _reset_event(cause: str) -> MemberEvent:
-    return MemberEvent(MemberEventKind.RESET, None, cause, "")
+    return read_dataclass(ZoneStatus, zone, via=via, round_trip_seconds=read_time(zone, "round_trip"))
