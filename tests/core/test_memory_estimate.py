@@ -9,6 +9,7 @@ from collections.abc import Callable
 import pytest
 
 from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.members.rings import ring_key
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Window
 from gossip_grpc.core.replica.usage import DataType
@@ -41,6 +42,7 @@ def test_the_estimate_covers_what_a_replica_allocates(shape: str) -> None:
     writer, replica = start(), start(B)
     for number in range(COUNT):
         WRITES[shape](writer, f"{number:044}")
+    ring_key.cache_clear()  # earlier tests may have filled it to the point where the sync makes it grow
     gc.collect()
     tracemalloc.start()
     try:
