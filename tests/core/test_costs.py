@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from itertools import islice
 
+import pytest
+
 from gossip_grpc.core.writing.writes import PutEntry
 from tests.support.samples import new_engine
 from tests.support.work import count_work
@@ -28,6 +30,34 @@ def test_the_size_of_a_set_is_not_counted_while_other_keys_expire():
         return work.lines
 
     assert count(10_000) < 1.2 * count(1_000)
+
+
+def test_the_size_of_a_set_is_not_counted_while_its_own_elements_expire():
+    def count(elements):
+        engine = new_engine()
+        sets = engine.store.sets
+        engine.writes.set_add("s", [str(number) for number in range(elements)], 0.0, ttl=60_000)
+        for second in range(1, 6):
+            engine.writes.put_many([PutEntry(f"s{second}", "v", second * 1_000)], 0.0)
+            engine.writes.set_add("other", [str(second)], 0.0, ttl=second * 1_000)
+            engine.writes.set_add("s", [f"x{second}", f"y{second}"], 0.0, ttl=second * 1_000)
+        engine.writes.set_add("s", ["y1"], 0.0, ttl=60_000)
+        with count_work() as work:
+            for second in range(1, 6):
+                assert sets.size("s", second + 0.5) == elements + 11 - 2 * second
+                engine.store.expire(second + 0.5)
+        return work.lines
+
+    assert count(10_000) < 1.2 * count(1_000)
+
+
+@pytest.mark.parametrize("clock_step", [-100.0, 100.0])
+def test_the_size_of_a_set_omits_what_has_expired_by_either_clock(clock_step):
+    engine = new_engine()
+    engine.writes.set_add("s", [str(number) for number in range(10)], 0.0)
+    engine.writes.set_add("s", ["x", "y"], 0.0, ttl=50_000)
+    engine.store.leases.wall_offset += clock_step
+    assert engine.store.sets.size("s", 1.0 if clock_step > 0 else 51.0) == 10
 
 
 def test_hidden_keys_are_found_without_a_scan_of_others():

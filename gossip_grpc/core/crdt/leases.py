@@ -23,7 +23,7 @@ lease may have arrived before the member record. An expired lease is visible aga
 
 from __future__ import annotations
 
-from collections.abc import Callable, Hashable
+from collections.abc import Callable, Hashable, Iterator
 from enum import Enum, auto
 from heapq import heapify, heappop, heappush
 from typing import cast
@@ -216,6 +216,15 @@ class Leases:
             return False
         timer_end = self._timers.end_of(record)
         return lease.expires_at / 1000 - self.wall_offset <= now or (timer_end is not None and timer_end <= now)
+
+    def iter_backlog(self, now: float) -> Iterator[Hashable]:
+        """Yield the slots that `Store.expire` has yet to examine. They include all shown leases that have expired."""
+        heap, places = self._expiry_heap, [0]
+        for place in places:
+            if place < len(heap) and heap[place][0] / 1000 - self.wall_offset <= now:
+                yield heap[place][2]
+                places.extend((2 * place + 1, 2 * place + 2))  # its children
+        yield from (record.slot for record in self._timers.iter_expired(now))
 
     def deadlines_of(self, record: Record) -> tuple[float, float]:
         """Return the Unix time and the monotonic time before both of which a record with a TTL has not expired."""

@@ -20,6 +20,7 @@ kept sorted.
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable, Iterator
+from itertools import islice
 
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.model.changes import ChangeLog, SetUpdate, UpdateCause
@@ -28,6 +29,9 @@ from gossip_grpc.core.model.sorted_keys import SortedItems, SortedKeys
 
 LARGE_SET_SIZE = 1_000
 """The size at which a set starts being kept sorted. The sorted copy is dropped at half this size."""
+
+MAX_SEARCHED_BACKLOG = 2_000
+"""The most expired leases that are searched for the elements of a set. Beyond that, the set itself is searched."""
 
 SortKey = tuple[int, bytes]
 """The position of an element in its set's order (`value_sort_key`)."""
@@ -118,8 +122,12 @@ class ORSets:
     def size(self, key: str, now: float) -> int:
         """The number of elements that a set `contains`."""
         elements = self.elements(key)
-        if now < self._leases.deadline() or not self._may_have_expired(key, now):
+        if not self._may_have_expired(key, now):
             return len(elements)
+        most = min(len(elements), MAX_SEARCHED_BACKLOG)
+        if len(backlog := list(islice(self._leases.iter_backlog(now), most))) < most:
+            due = {slot[1] for slot in backlog if type(slot) is tuple and slot[0] == key and slot[1] in elements}
+            return len(elements) - self.contains_each(key, due, now).count(False)
         del self._deadlines[key]  # the element that has set it may be gone
         for element in elements:
             for record in self.additions(key, element):

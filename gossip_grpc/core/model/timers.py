@@ -11,6 +11,7 @@ while its node is down.
 from __future__ import annotations
 
 from collections.abc import Iterable, Iterator
+from itertools import takewhile
 from math import inf
 from typing import Any, Generic, TypeVar
 
@@ -58,6 +59,10 @@ class TimeQueue(Generic[T]):
             self._first = next(self._entries.items(), (inf,))[0]
         return self._first
 
+    def iter_until(self, time: float) -> Iterator[T]:
+        """Yield the items up to a time. Do not modify the queue meanwhile."""
+        return (item for _, item in takewhile(lambda entry: entry[0] <= time, self._entries.items()))
+
     def pop_until(self, time: float) -> Iterator[T]:
         """Remove and yield the items up to a time, earliest first. The queue may change between two items."""
         while self.first_time() <= time:
@@ -100,6 +105,10 @@ class Timers:
     def deadline(self) -> float:
         """When the next timer ends; infinite if none is running."""
         return self._queue.first_time()
+
+    def iter_expired(self, now: float) -> Iterator[Record]:
+        """Yield the records whose timers have ended."""
+        return (self._running[dot][1] for dot in self._queue.iter_until(now))
 
     def pop_expired(self, now: float) -> Iterator[tuple[float, Record]]:
         """Remove and yield the timers that have ended, as (end time, record)."""
