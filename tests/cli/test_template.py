@@ -9,8 +9,10 @@ import signal
 import struct
 import subprocess
 import sys
+import threading
 import time
 from collections.abc import AsyncIterator, Callable, Sequence
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager
 from itertools import count
 from pathlib import Path
@@ -22,6 +24,7 @@ from gossip_grpc import Node
 from gossip_grpc.cli.template_output import COMMAND_TIMEOUT, OutputFile
 from gossip_grpc.cli.template_rendering import TemplateError, compile_template
 from gossip_grpc.cli.template_sources import TemplateSources
+from gossip_grpc.errors import PermissionDeniedError
 from tests.integrations.test_xds_clients import ROOT, require_tools
 from tests.node.web.test_http import ask
 from tests.support.nodes import config, until, wait_until
@@ -264,6 +267,39 @@ def test_a_hung_command_is_killed_with_its_children(
 
 
 @pytest.mark.real
+async def test_too_many_watches_are_refused_at_once_with_the_remedy(node: Node, tmp_path: Path) -> None:
+    text = '{% for number in range(3000) %}{{ key(number ~ "/a", "") }}{% endfor %}'
+    async with running(node, text, tmp_path / "out", "--once") as process, asyncio.timeout(DEADLINE):
+        _, said = await process.communicate()
+    assert b"needs 3,000 watches" in said
+    assert b'keys("prefix/") first' in said
+    assert process.returncode
+
+
+def test_watches_that_start_together_share_one_status_call() -> None:
+    calls, may_fail = [], threading.Event()
+
+    def status() -> None:
+        calls.append(None)
+        may_fail.wait(DEADLINE)
+        raise PermissionDeniedError("no token")
+
+    sources = TemplateSources(SimpleNamespace(status=status))
+    before = threading.active_count()
+    for number in range(50):
+        sources.key(f"{number}/a")
+    with ThreadPoolExecutor(1) as pool:
+        started = pool.submit(sources.update_watches)
+        wait_until(lambda: calls and threading.active_count() > before + 50)
+        count = len(calls)
+        may_fail.set()
+        with pytest.raises(PermissionDeniedError):
+            started.result(DEADLINE)
+    for watch in sources._watches.values():  # noqa: SLF001 - the command ends them by exiting
+        watch.ending.cancel()
+    assert count == 1
+
+
 async def test_a_failing_command_is_logged_once_and_retried(node: Node, tmp_path: Path) -> None:
     there, done = tmp_path / "there", tmp_path / "done"
     command = f"sh -c 'test -e {there} && touch {done}'"
