@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from itertools import chain
 from typing import TYPE_CHECKING
 
 import click
@@ -100,17 +102,24 @@ def clear(
       gossip-grpc set clear colours
       gossip-grpc set clear --prefix tags/
     """
+    from gossip_grpc.client.methods import listing_method  # noqa: PLC0415 - imports gRPC
+    from gossip_grpc.client.operations.sets import list_hidden_elements, list_hidden_sets  # noqa: PLC0415 - as above
+
     with settings.client() as client:
 
+        def list_clearable(prefix: str) -> Iterable[object]:
+            return chain(client.set.list(prefix), listing_method(list_hidden_sets)(client, prefix))
+
         def clear_set(key: str) -> bool:
-            elements = list(client.set.get(key))
+            # Hidden elements would otherwise reappear with their node.
+            elements = list({*listing_method(list_hidden_elements)(client, key), *client.set.get(key)})
             size = min(_MAX_BATCH_ELEMENTS, max(_MAX_BATCH_CHARACTERS // max(map(len, elements), default=1), 1))
             for start in range(0, len(elements), size):
                 client.set.remove(key, *elements[start : start + size], durability=durability)
             return bool(elements)
 
         found = several.apply_to_keys(
-            several.select_keys(keys, prefix, yes, client.set.list, verb="clear"), clear_set, done="cleared"
+            several.select_keys(keys, prefix, yes, list_clearable, verb="clear"), clear_set, done="cleared"
         )
     if settings.json:
         show.as_json({"cleared": found, "session": str(client.session)})

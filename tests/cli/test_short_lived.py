@@ -64,6 +64,25 @@ async def test_a_reset_by_prefix_includes_keys_with_hits_only_in_the_previous_wi
     assert await node.counter.get("rate/ada", window=year, ago=1) == 0
 
 
+async def test_clearing_a_set_includes_elements_that_are_hidden_while_their_node_is_down() -> None:
+    async with cluster(2) as (a, b):
+        elements = [*map(str, range(1_200)), b"bytes"]
+        for start in 0, 1_000:
+            await b.set.add("on/large", *elements[start : start + 1_000], node_bound=True)
+        for key in "named", "on/mixed", "other":
+            await b.set.add(key, "hidden", node_bound=True)
+        await b.set.add("on/mixed", "visible")
+        await a.reach(await b.kv.put("last", ""))
+        await b.stop()
+        await until(lambda: not a.engine.store.sets.elements("other"))
+        result = await command(a, "set clear --prefix on/ --yes --output json")
+        assert json.loads(result.output)["cleared"] == ["on/large", "on/mixed"]
+        assert (await command(a, "set clear named")).output == "1 key cleared\n"
+        remaining = [await a.set.remove(key, "hidden", "visible") for key in ("named", "on/mixed", "other")]
+        assert remaining == [0, 0, 1]
+        assert not a.engine.store.sets.stored_additions("on/large", elements)
+
+
 async def test_a_delete_by_prefix_includes_keys_that_are_hidden_while_their_node_is_down() -> None:
     async with cluster(2) as (a, b):
         await b.set.add("lock/set", "element", node_bound=True)

@@ -60,6 +60,27 @@ def test_the_size_of_a_set_omits_what_has_expired_by_either_clock(clock_step):
     assert engine.store.sets.size("s", 1.0 if clock_step > 0 else 51.0) == 10
 
 
+def test_hidden_elements_are_found_without_a_scan_of_others():
+    def count(others):
+        engine = new_engine()
+        sets = engine.store.sets
+        engine.writes.set_add("a", ["x"], 0.0, ttl=1, node_bound=True)
+        for key in "a", "c":
+            engine.writes.set_add(key, [b"1", "2", "1"], 0.0, node_bound=True)
+        engine.writes.set_add("b", [str(number) for number in range(others)], 0.0, node_bound=True)
+        engine.store.leases.set_down("a", 0.0, down=True)
+        with count_work() as work:
+            assert list(sets.iter_hidden("a", None, 1.0)) == ["1", "2", b"1"]
+            assert list(sets.iter_hidden("a", (0, b"1"), 1.0)) == ["2", b"1"]
+            assert list(islice(sets.iter_hidden("b", None, 1.0), 2)) == ["0", "1"]
+            assert list(sets.hidden_keys.after("", "a")) == ["b", "c"]
+        engine.store.leases.set_down("a", 1.0, down=False)
+        assert list(sets.iter_hidden("c", None, 1.0)) == list(sets.hidden_keys.after("b")) == []
+        return work.lines
+
+    assert count(10_000) < 1.2 * count(1_000)
+
+
 def test_hidden_keys_are_found_without_a_scan_of_others():
     def count(others):
         engine = new_engine()

@@ -46,10 +46,18 @@ def list_elements(key: str, *, timeout: float | None = None) -> Listing[Value]:
 
     A large set is fetched in pages, which are not a snapshot: concurrent writes may or may not appear.
     """
-    key = checked.check_text("key", key)
+    return _list_elements(checked.check_text("key", key), timeout, only_hidden=False)
+
+
+def list_hidden_elements(key: str) -> Listing[Value]:
+    """Iterates over the node-bound elements that are hidden while their node is down."""
+    return _list_elements(key, None, only_hidden=True)
+
+
+def _list_elements(key: str, timeout: float | None, *, only_hidden: bool) -> Listing[Value]:
     return paged_call(
         lambda stubs: stubs.set.Get,
-        lambda token: set_pb2.SetServiceGetRequest(key=key, page_token=token),
+        lambda token: set_pb2.SetServiceGetRequest(key=key, page_token=token, only_hidden=only_hidden),
         lambda response: [value.text or value.data for value in response.elements],
         read_session,
         timeout=timeout,
@@ -140,9 +148,20 @@ def remove_elements(
 def list_sets(prefix: str = "", page_size: int = 0, *, timeout: float | None = None) -> Listing[SetSummary]:
     """Iterates over all non-empty sets whose keys have the prefix, in key order."""
     prefix, page_size = checked.check_text("prefix", prefix), checked.check_page_size(page_size)
+    return _list_sets(prefix, page_size, timeout, only_hidden=False)
+
+
+def list_hidden_sets(prefix: str) -> Listing[SetSummary]:
+    """Iterates over the sets that have hidden elements. Their sizes are 0."""
+    return _list_sets(prefix, 0, None, only_hidden=True)
+
+
+def _list_sets(prefix: str, page_size: int, timeout: float | None, *, only_hidden: bool) -> Listing[SetSummary]:
     return paged_call(
         lambda stubs: stubs.set.List,
-        lambda token: set_pb2.SetServiceListRequest(prefix=prefix, page_size=page_size, page_token=token),
+        lambda token: set_pb2.SetServiceListRequest(
+            prefix=prefix, page_size=page_size, page_token=token, only_hidden=only_hidden
+        ),
         lambda response: (SetSummary(summary.key, summary.size) for summary in response.sets),
         timeout=timeout,
     )

@@ -22,7 +22,7 @@ from __future__ import annotations
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import islice
 
-from gossip_grpc.core.crdt.leases import Leases
+from gossip_grpc.core.crdt.leases import Leases, lease_of
 from gossip_grpc.core.model.changes import ChangeLog, SetUpdate, UpdateCause
 from gossip_grpc.core.model.records import Origin, Record, Value, value_sort_key
 from gossip_grpc.core.model.sorted_keys import SortedItems, SortedKeys
@@ -79,14 +79,19 @@ class ORSets:
     Args:
         records: the additions and removals by slot, shared with the store.
         leases: decides which leased additions are visible.
+
+    Attributes:
+        hidden_keys: the keys of the sets with node-bound additions that are not visible.
     """
 
     def __init__(self, records: dict[Hashable, Record], leases: Leases, changes: ChangeLog) -> None:
         self.keys = SortedKeys()
+        self.hidden_keys = SortedKeys()
         self._records = records
         self._leases = leases
         self._changes = changes
         self._hidden: dict[tuple[str, Value], dict[Origin, None]] = {}  # additions that may become visible again
+        self._hidden_orders: dict[str, SortedItems[tuple[SortKey, Origin]]] = {}  # the node-bound ones of them
         self._sets: dict[str, dict[Value, tuple[Origin, ...]]] = {}
         self._orders: dict[str, _SortedElements] = {}  # only for large sets
         self._deadlines: dict[str, tuple[float, float]] = {}  # of sets with TTLs: at or before their first expiry
@@ -141,6 +146,15 @@ class ORSets:
             return (element for element in ordered if self.contains(key, element, now))
         return ordered
 
+    def iter_hidden(self, key: str, last: SortKey | None, now: float) -> Iterator[Value]:
+        """Like `iter_elements`, for the elements that have an addition which would reappear with its node."""
+        order = self._hidden_orders.get(key, SortedItems())
+        for sort_key, origin in order.items(last and (last, Origin("", 0))):
+            element = element_from_sort_key(sort_key)
+            if sort_key != last and not self._leases.has_expired(self._records[key, element, origin], now):
+                last = sort_key
+                yield element
+
     def list_additions(self, key: str, elements: Iterable[Value]) -> list[Record]:
         """Return the visible additions of several elements."""
         origins_of, records = self.elements(key).get, self._records
@@ -170,10 +184,10 @@ class ORSets:
         is_visible = new is not None and not new.content[1]
         if old is not None and old.lease is not None:  # only a lease can be hidden, or have a deadline
             was_visible = self._leases.remove_lease(old)
-            self._set_hidden(*cause.slot, is_hidden=False)
+            self._set_hidden(old, is_hidden=False)
         if new is not None and new.lease is not None:
             is_visible = self._leases.add_lease(new, now)
-            self._set_hidden(*cause.slot, is_hidden=not (is_visible or new.is_released))
+            self._set_hidden(new, is_hidden=not (is_visible or new.is_released))
             if is_visible:
                 self._lower_deadlines(new)
         if was_visible != is_visible:
@@ -182,7 +196,7 @@ class ORSets:
     def on_visibility(self, record: Record, cause: UpdateCause) -> None:
         """Update the set and notify watchers when a leased addition is hidden or shown again without a new write."""
         is_visible = cause is UpdateCause.SHOWN
-        self._set_hidden(*record.slot, is_hidden=not is_visible)
+        self._set_hidden(record, is_hidden=not is_visible)
         if is_visible:
             self._lower_deadlines(record)
         self._set_visible(record, cause, is_visible=is_visible)
@@ -195,13 +209,27 @@ class ORSets:
         if has_changed and self._changes.is_watched:
             self._changes.add(SetUpdate(key, element, is_visible, record, cause))
 
-    def _set_hidden(self, key: str, element: Value, origin: Origin, *, is_hidden: bool) -> None:
+    def _set_hidden(self, record: Record, *, is_hidden: bool) -> None:
+        key, element, origin = record.slot
+        if is_hidden == (origin in self._hidden.get((key, element), ())):
+            return
         if is_hidden:
             self._hidden.setdefault((key, element), {})[origin] = None
-        elif origins := self._hidden.get((key, element)):
-            origins.pop(origin, None)
-            if not origins:
+        else:
+            del self._hidden[key, element][origin]
+            if not self._hidden[key, element]:
                 del self._hidden[key, element]
+        if lease_of(record).node_bound:
+            self._order_hidden(key, (value_sort_key(element), origin), is_hidden=is_hidden)
+
+    def _order_hidden(self, key: str, addition: tuple[SortKey, Origin], *, is_hidden: bool) -> None:
+        if (order := self._hidden_orders.get(key)) is None:
+            order = self._hidden_orders[key] = SortedItems()
+            self.hidden_keys.add(key)
+        (order.add if is_hidden else order.discard)(addition)
+        if order.is_empty:
+            del self._hidden_orders[key]
+            self.hidden_keys.discard(key)
 
     def _index_addition(self, key: str, element: Value, origin: Origin) -> bool:
         """Index a visible addition. Returns whether the element is new to the set."""

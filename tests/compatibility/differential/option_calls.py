@@ -254,6 +254,8 @@ def use_new_fields(node):
     registration = {"service": "new", "address": "127.0.0.1", "port": 9005, "holder": "unique"}
     node.call("DiscoveryService.Hold", "with a unique holder", 1, registration=registration, is_holder_unique=True)
     node.call("KeyValueService.List", "one level", separator="/", keys_only=True, reverse=True)
+    node.call("SetService.Get", "hidden", key="team", only_hidden=True)
+    node.call("SetService.List", "hidden", only_hidden=True)
     found = node.call("KeyValueService.Get", "linearizable", key="new/expiry", linearizable=True)
     for name in "new/other", "new/lock":
         held = node.call("LockService.Lock", name, name=name, holder="one", ttl="60s", value="here")

@@ -219,7 +219,10 @@ type SetServiceGetRequest struct {
 	// The response reflects at least the writes that this session has seen. The node waits for them until shortly before
 	// the deadline, and then fails with DEADLINE_EXCEEDED, reason SESSION_BEHIND, and the missing writes. Absent: no
 	// wait.
-	Session       *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	// Whether to list, instead of the visible elements, the node-bound ones that are hidden because their node is dead or
+	// has left. They reappear if the node returns, unless they are removed. The response has no size. Default: false.
+	OnlyHidden    bool `protobuf:"varint,5,opt,name=only_hidden,json=onlyHidden,proto3" json:"only_hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -280,6 +283,13 @@ func (x *SetServiceGetRequest) GetSession() *Session {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *SetServiceGetRequest) GetOnlyHidden() bool {
+	if x != nil {
+		return x.OnlyHidden
+	}
+	return false
 }
 
 // Response of Get.
@@ -916,7 +926,9 @@ type SetServiceListRequest struct {
 	// The previous page's `next_page_token`, for the same prefix. Empty for the first page.
 	PageToken string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
 	// The response reflects at least the writes that this session has seen, as in Get. Absent: no wait.
-	Session       *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	// Whether to list instead the sets that have hidden elements, as in Get, without their sizes. Default: false.
+	OnlyHidden    bool `protobuf:"varint,5,opt,name=only_hidden,json=onlyHidden,proto3" json:"only_hidden,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -977,6 +989,13 @@ func (x *SetServiceListRequest) GetSession() *Session {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *SetServiceListRequest) GetOnlyHidden() bool {
+	if x != nil {
+		return x.OnlyHidden
+	}
+	return false
 }
 
 // Response of List.
@@ -1270,13 +1289,15 @@ const file_gossip_v1_set_proto_rawDesc = "" +
 	"\n" +
 	"SetSummary\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x12\n" +
-	"\x04size\x18\x02 \x01(\x04R\x04size\"\x92\x01\n" +
+	"\x04size\x18\x02 \x01(\x04R\x04size\"\xb3\x01\n" +
 	"\x14SetServiceGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12,\n" +
-	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xaf\x01\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
+	"\vonly_hidden\x18\x05 \x01(\bR\n" +
+	"onlyHidden\"\xaf\x01\n" +
 	"\x15SetServiceGetResponse\x12,\n" +
 	"\belements\x18\x01 \x03(\v2\x10.gossip.v1.ValueR\belements\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12\x12\n" +
@@ -1330,13 +1351,15 @@ const file_gossip_v1_set_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x18\n" +
-	"\aremoved\x18\x03 \x01(\rR\aremoved\"\x99\x01\n" +
+	"\aremoved\x18\x03 \x01(\rR\aremoved\"\xba\x01\n" +
 	"\x15SetServiceListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12,\n" +
-	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\"k\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1f\n" +
+	"\vonly_hidden\x18\x05 \x01(\bR\n" +
+	"onlyHidden\"k\n" +
 	"\x16SetServiceListResponse\x12)\n" +
 	"\x04sets\x18\x01 \x03(\v2\x15.gossip.v1.SetSummaryR\x04sets\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\"\x87\x02\n" +

@@ -27,7 +27,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from gossip_grpc.gen.gossip.v1 import common_pb2 as gossip_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13gossip/v1/set.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\'\n\nSetSummary\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\"o\n\x14SetServiceGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\"\x87\x01\n\x15SetServiceGetResponse\x12\"\n\x08\x65lements\x18\x01 \x03(\x0b\x32\x10.gossip.v1.Value\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\"q\n\x19SetServiceContainsRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\"P\n\x1aSetServiceContainsResponse\x12\r\n\x05\x66ound\x18\x01 \x03(\x08\x12#\n\x07session\x18\x02 \x01(\x0b\x32\x12.gossip.v1.Session\"\x97\x01\n\x14SetServiceAddRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x04 \x01(\x0e\x32\x15.gossip.v1.Durability\"v\n\x15SetServiceAddResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x02 \x01(\x0e\x32\x15.gossip.v1.Durability\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x03 \x01(\r\"\xdc\x01\n\x1dSetServiceAddEphemeralRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nnode_bound\x18\x04 \x01(\x08\x12#\n\x07session\x18\x05 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x06 \x01(\x0e\x32\x15.gossip.v1.Durability\"\x7f\n\x1eSetServiceAddEphemeralResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x02 \x01(\x0e\x32\x15.gossip.v1.Durability\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x03 \x01(\r\"\x9a\x01\n\x17SetServiceRemoveRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x04 \x01(\x0e\x32\x15.gossip.v1.Durability\"{\n\x18SetServiceRemoveResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x02 \x01(\x0e\x32\x15.gossip.v1.Durability\x12\x0f\n\x07removed\x18\x03 \x01(\r\"s\n\x15SetServiceListRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\"V\n\x16SetServiceListResponse\x12#\n\x04sets\x18\x01 \x03(\x0b\x32\x15.gossip.v1.SetSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xb4\x01\n\x16SetServiceWatchRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x14\n\x0cresume_token\x18\x02 \x01(\t\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x13\n\x0breport_sync\x18\x1e \x01(\x08\x12\x15\n\rallow_batches\x18( \x01(\x08\x12#\n\x1b\x62\x61tch_interval_milliseconds\x18) \x01(\r\"\xf6\x02\n\x17SetServiceWatchResponse\x12%\n\x04kind\x18\x01 \x01(\x0e\x32\x17.gossip.v1.SetEventKind\x12\x0b\n\x03key\x18\x02 \x01(\t\x12!\n\x07\x65lement\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x1b\n\x03\x64ot\x18\x04 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12\r\n\x05\x63lock\x18\x05 \x01(\x04\x12\x14\n\x0cresume_token\x18\x06 \x01(\t\x12\r\n\x05\x63\x61use\x18\x07 \x01(\t\x12\x30\n\x0cobserve_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12*\n\x06reason\x18\t \x01(\x0e\x32\x1a.gossip.v1.SetChangeReason\x12\"\n\x04sync\x18\x1e \x01(\x0b\x32\x14.gossip.v1.SyncState\x12\x31\n\x05\x62\x61tch\x18( \x03(\x0b\x32\".gossip.v1.SetServiceWatchResponse*\xd0\x01\n\x0cSetEventKind\x12\x1e\n\x1aSET_EVENT_KIND_UNSPECIFIED\x10\x00\x12\x18\n\x14SET_EVENT_KIND_RESET\x10\x01\x12\x1b\n\x17SET_EVENT_KIND_SNAPSHOT\x10\x02\x12\x1a\n\x16SET_EVENT_KIND_CURRENT\x10\x03\x12\x18\n\x14SET_EVENT_KIND_ADDED\x10\x04\x12\x1a\n\x16SET_EVENT_KIND_REMOVED\x10\x05\x12\x17\n\x13SET_EVENT_KIND_SYNC\x10\x1e*\x8e\x01\n\x0fSetChangeReason\x12!\n\x1dSET_CHANGE_REASON_UNSPECIFIED\x10\x00\x12\x1d\n\x19SET_CHANGE_REASON_EXPIRED\x10\x01\x12\x1c\n\x18SET_CHANGE_REASON_HIDDEN\x10\x02\x12\x1b\n\x17SET_CHANGE_REASON_SHOWN\x10\x03\x32\x9c\x05\n\nSetService\x12R\n\x03Get\x12\x1f.gossip.v1.SetServiceGetRequest\x1a .gossip.v1.SetServiceGetResponse\"\x08\xf2\xe6&\x04\x08\x03\x10\x01\x12\x61\n\x08\x43ontains\x12$.gossip.v1.SetServiceContainsRequest\x1a%.gossip.v1.SetServiceContainsResponse\"\x08\xf2\xe6&\x04\x08\x03\x10\x01\x12T\n\x03\x41\x64\x64\x12\x1f.gossip.v1.SetServiceAddRequest\x1a .gossip.v1.SetServiceAddResponse\"\n\xf2\xe6&\x06\x08\x05\x10\x04\x18\x01\x12o\n\x0c\x41\x64\x64\x45phemeral\x12(.gossip.v1.SetServiceAddEphemeralRequest\x1a).gossip.v1.SetServiceAddEphemeralResponse\"\n\xf2\xe6&\x06\x08\x05\x10\x04\x18\x01\x12]\n\x06Remove\x12\".gossip.v1.SetServiceRemoveRequest\x1a#.gossip.v1.SetServiceRemoveResponse\"\n\xf2\xe6&\x06\x08\x05\x10\x04\x18\x01\x12U\n\x04List\x12 .gossip.v1.SetServiceListRequest\x1a!.gossip.v1.SetServiceListResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x12Z\n\x05Watch\x12!.gossip.v1.SetServiceWatchRequest\x1a\".gossip.v1.SetServiceWatchResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x30\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x13gossip/v1/set.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\'\n\nSetSummary\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x0c\n\x04size\x18\x02 \x01(\x04\"\x84\x01\n\x14SetServiceGetRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x13\n\x0bonly_hidden\x18\x05 \x01(\x08\"\x87\x01\n\x15SetServiceGetResponse\x12\"\n\x08\x65lements\x18\x01 \x03(\x0b\x32\x10.gossip.v1.Value\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\x12\x0c\n\x04size\x18\x03 \x01(\x04\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\"q\n\x19SetServiceContainsRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\"P\n\x1aSetServiceContainsResponse\x12\r\n\x05\x66ound\x18\x01 \x03(\x08\x12#\n\x07session\x18\x02 \x01(\x0b\x32\x12.gossip.v1.Session\"\x97\x01\n\x14SetServiceAddRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x04 \x01(\x0e\x32\x15.gossip.v1.Durability\"v\n\x15SetServiceAddResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x02 \x01(\x0e\x32\x15.gossip.v1.Durability\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x03 \x01(\r\"\xdc\x01\n\x1dSetServiceAddEphemeralRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x12\n\nnode_bound\x18\x04 \x01(\x08\x12#\n\x07session\x18\x05 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x06 \x01(\x0e\x32\x15.gossip.v1.Durability\"\x7f\n\x1eSetServiceAddEphemeralResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x02 \x01(\x0e\x32\x15.gossip.v1.Durability\x12\r\n\x05\x61\x64\x64\x65\x64\x18\x03 \x01(\r\"\x9a\x01\n\x17SetServiceRemoveRequest\x12\x0b\n\x03key\x18\x01 \x01(\t\x12\"\n\x08\x65lements\x18\x02 \x03(\x0b\x32\x10.gossip.v1.Value\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x04 \x01(\x0e\x32\x15.gossip.v1.Durability\"{\n\x18SetServiceRemoveResponse\x12#\n\x07session\x18\x01 \x01(\x0b\x32\x12.gossip.v1.Session\x12)\n\ndurability\x18\x02 \x01(\x0e\x32\x15.gossip.v1.Durability\x12\x0f\n\x07removed\x18\x03 \x01(\r\"\x88\x01\n\x15SetServiceListRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\x12#\n\x07session\x18\x04 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x13\n\x0bonly_hidden\x18\x05 \x01(\x08\"V\n\x16SetServiceListResponse\x12#\n\x04sets\x18\x01 \x03(\x0b\x32\x15.gossip.v1.SetSummary\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t\"\xb4\x01\n\x16SetServiceWatchRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x14\n\x0cresume_token\x18\x02 \x01(\t\x12#\n\x07session\x18\x03 \x01(\x0b\x32\x12.gossip.v1.Session\x12\x13\n\x0breport_sync\x18\x1e \x01(\x08\x12\x15\n\rallow_batches\x18( \x01(\x08\x12#\n\x1b\x62\x61tch_interval_milliseconds\x18) \x01(\r\"\xf6\x02\n\x17SetServiceWatchResponse\x12%\n\x04kind\x18\x01 \x01(\x0e\x32\x17.gossip.v1.SetEventKind\x12\x0b\n\x03key\x18\x02 \x01(\t\x12!\n\x07\x65lement\x18\x03 \x01(\x0b\x32\x10.gossip.v1.Value\x12\x1b\n\x03\x64ot\x18\x04 \x01(\x0b\x32\x0e.gossip.v1.Dot\x12\r\n\x05\x63lock\x18\x05 \x01(\x04\x12\x14\n\x0cresume_token\x18\x06 \x01(\t\x12\r\n\x05\x63\x61use\x18\x07 \x01(\t\x12\x30\n\x0cobserve_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12*\n\x06reason\x18\t \x01(\x0e\x32\x1a.gossip.v1.SetChangeReason\x12\"\n\x04sync\x18\x1e \x01(\x0b\x32\x14.gossip.v1.SyncState\x12\x31\n\x05\x62\x61tch\x18( \x03(\x0b\x32\".gossip.v1.SetServiceWatchResponse*\xd0\x01\n\x0cSetEventKind\x12\x1e\n\x1aSET_EVENT_KIND_UNSPECIFIED\x10\x00\x12\x18\n\x14SET_EVENT_KIND_RESET\x10\x01\x12\x1b\n\x17SET_EVENT_KIND_SNAPSHOT\x10\x02\x12\x1a\n\x16SET_EVENT_KIND_CURRENT\x10\x03\x12\x18\n\x14SET_EVENT_KIND_ADDED\x10\x04\x12\x1a\n\x16SET_EVENT_KIND_REMOVED\x10\x05\x12\x17\n\x13SET_EVENT_KIND_SYNC\x10\x1e*\x8e\x01\n\x0fSetChangeReason\x12!\n\x1dSET_CHANGE_REASON_UNSPECIFIED\x10\x00\x12\x1d\n\x19SET_CHANGE_REASON_EXPIRED\x10\x01\x12\x1c\n\x18SET_CHANGE_REASON_HIDDEN\x10\x02\x12\x1b\n\x17SET_CHANGE_REASON_SHOWN\x10\x03\x32\x9c\x05\n\nSetService\x12R\n\x03Get\x12\x1f.gossip.v1.SetServiceGetRequest\x1a .gossip.v1.SetServiceGetResponse\"\x08\xf2\xe6&\x04\x08\x03\x10\x01\x12\x61\n\x08\x43ontains\x12$.gossip.v1.SetServiceContainsRequest\x1a%.gossip.v1.SetServiceContainsResponse\"\x08\xf2\xe6&\x04\x08\x03\x10\x01\x12T\n\x03\x41\x64\x64\x12\x1f.gossip.v1.SetServiceAddRequest\x1a .gossip.v1.SetServiceAddResponse\"\n\xf2\xe6&\x06\x08\x05\x10\x04\x18\x01\x12o\n\x0c\x41\x64\x64\x45phemeral\x12(.gossip.v1.SetServiceAddEphemeralRequest\x1a).gossip.v1.SetServiceAddEphemeralResponse\"\n\xf2\xe6&\x06\x08\x05\x10\x04\x18\x01\x12]\n\x06Remove\x12\".gossip.v1.SetServiceRemoveRequest\x1a#.gossip.v1.SetServiceRemoveResponse\"\n\xf2\xe6&\x06\x08\x05\x10\x04\x18\x01\x12U\n\x04List\x12 .gossip.v1.SetServiceListRequest\x1a!.gossip.v1.SetServiceListResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x12Z\n\x05Watch\x12!.gossip.v1.SetServiceWatchRequest\x1a\".gossip.v1.SetServiceWatchResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x30\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -49,40 +49,40 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_SETSERVICE'].methods_by_name['List']._serialized_options = b'\362\346&\004\010\004\020\001'
   _globals['_SETSERVICE'].methods_by_name['Watch']._loaded_options = None
   _globals['_SETSERVICE'].methods_by_name['Watch']._serialized_options = b'\362\346&\004\010\004\020\001'
-  _globals['_SETEVENTKIND']._serialized_start=2286
-  _globals['_SETEVENTKIND']._serialized_end=2494
-  _globals['_SETCHANGEREASON']._serialized_start=2497
-  _globals['_SETCHANGEREASON']._serialized_end=2639
+  _globals['_SETEVENTKIND']._serialized_start=2330
+  _globals['_SETEVENTKIND']._serialized_end=2538
+  _globals['_SETCHANGEREASON']._serialized_start=2541
+  _globals['_SETCHANGEREASON']._serialized_end=2683
   _globals['_SETSUMMARY']._serialized_start=123
   _globals['_SETSUMMARY']._serialized_end=162
-  _globals['_SETSERVICEGETREQUEST']._serialized_start=164
-  _globals['_SETSERVICEGETREQUEST']._serialized_end=275
-  _globals['_SETSERVICEGETRESPONSE']._serialized_start=278
-  _globals['_SETSERVICEGETRESPONSE']._serialized_end=413
-  _globals['_SETSERVICECONTAINSREQUEST']._serialized_start=415
-  _globals['_SETSERVICECONTAINSREQUEST']._serialized_end=528
-  _globals['_SETSERVICECONTAINSRESPONSE']._serialized_start=530
-  _globals['_SETSERVICECONTAINSRESPONSE']._serialized_end=610
-  _globals['_SETSERVICEADDREQUEST']._serialized_start=613
-  _globals['_SETSERVICEADDREQUEST']._serialized_end=764
-  _globals['_SETSERVICEADDRESPONSE']._serialized_start=766
-  _globals['_SETSERVICEADDRESPONSE']._serialized_end=884
-  _globals['_SETSERVICEADDEPHEMERALREQUEST']._serialized_start=887
-  _globals['_SETSERVICEADDEPHEMERALREQUEST']._serialized_end=1107
-  _globals['_SETSERVICEADDEPHEMERALRESPONSE']._serialized_start=1109
-  _globals['_SETSERVICEADDEPHEMERALRESPONSE']._serialized_end=1236
-  _globals['_SETSERVICEREMOVEREQUEST']._serialized_start=1239
-  _globals['_SETSERVICEREMOVEREQUEST']._serialized_end=1393
-  _globals['_SETSERVICEREMOVERESPONSE']._serialized_start=1395
-  _globals['_SETSERVICEREMOVERESPONSE']._serialized_end=1518
-  _globals['_SETSERVICELISTREQUEST']._serialized_start=1520
-  _globals['_SETSERVICELISTREQUEST']._serialized_end=1635
-  _globals['_SETSERVICELISTRESPONSE']._serialized_start=1637
-  _globals['_SETSERVICELISTRESPONSE']._serialized_end=1723
-  _globals['_SETSERVICEWATCHREQUEST']._serialized_start=1726
-  _globals['_SETSERVICEWATCHREQUEST']._serialized_end=1906
-  _globals['_SETSERVICEWATCHRESPONSE']._serialized_start=1909
-  _globals['_SETSERVICEWATCHRESPONSE']._serialized_end=2283
-  _globals['_SETSERVICE']._serialized_start=2642
-  _globals['_SETSERVICE']._serialized_end=3310
+  _globals['_SETSERVICEGETREQUEST']._serialized_start=165
+  _globals['_SETSERVICEGETREQUEST']._serialized_end=297
+  _globals['_SETSERVICEGETRESPONSE']._serialized_start=300
+  _globals['_SETSERVICEGETRESPONSE']._serialized_end=435
+  _globals['_SETSERVICECONTAINSREQUEST']._serialized_start=437
+  _globals['_SETSERVICECONTAINSREQUEST']._serialized_end=550
+  _globals['_SETSERVICECONTAINSRESPONSE']._serialized_start=552
+  _globals['_SETSERVICECONTAINSRESPONSE']._serialized_end=632
+  _globals['_SETSERVICEADDREQUEST']._serialized_start=635
+  _globals['_SETSERVICEADDREQUEST']._serialized_end=786
+  _globals['_SETSERVICEADDRESPONSE']._serialized_start=788
+  _globals['_SETSERVICEADDRESPONSE']._serialized_end=906
+  _globals['_SETSERVICEADDEPHEMERALREQUEST']._serialized_start=909
+  _globals['_SETSERVICEADDEPHEMERALREQUEST']._serialized_end=1129
+  _globals['_SETSERVICEADDEPHEMERALRESPONSE']._serialized_start=1131
+  _globals['_SETSERVICEADDEPHEMERALRESPONSE']._serialized_end=1258
+  _globals['_SETSERVICEREMOVEREQUEST']._serialized_start=1261
+  _globals['_SETSERVICEREMOVEREQUEST']._serialized_end=1415
+  _globals['_SETSERVICEREMOVERESPONSE']._serialized_start=1417
+  _globals['_SETSERVICEREMOVERESPONSE']._serialized_end=1540
+  _globals['_SETSERVICELISTREQUEST']._serialized_start=1543
+  _globals['_SETSERVICELISTREQUEST']._serialized_end=1679
+  _globals['_SETSERVICELISTRESPONSE']._serialized_start=1681
+  _globals['_SETSERVICELISTRESPONSE']._serialized_end=1767
+  _globals['_SETSERVICEWATCHREQUEST']._serialized_start=1770
+  _globals['_SETSERVICEWATCHREQUEST']._serialized_end=1950
+  _globals['_SETSERVICEWATCHRESPONSE']._serialized_start=1953
+  _globals['_SETSERVICEWATCHRESPONSE']._serialized_end=2327
+  _globals['_SETSERVICE']._serialized_start=2686
+  _globals['_SETSERVICE']._serialized_end=3354
 # @@protoc_insertion_point(module_scope)

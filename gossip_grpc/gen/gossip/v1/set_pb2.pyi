@@ -130,6 +130,7 @@ class SetServiceGetRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    ONLY_HIDDEN_FIELD_NUMBER: builtins.int
     key: builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
     page_size: builtins.int
@@ -138,6 +139,10 @@ class SetServiceGetRequest(google.protobuf.message.Message):
     """
     page_token: builtins.str
     """The previous page's `next_page_token`, for the same key. Empty for the first page."""
+    only_hidden: builtins.bool
+    """Whether to list, instead of the visible elements, the node-bound ones that are hidden because their node is dead or
+    has left. They reappear if the node returns, unless they are removed. The response has no size. Default: false.
+    """
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The response reflects at least the writes that this session has seen. The node waits for them until shortly before
@@ -152,9 +157,10 @@ class SetServiceGetRequest(google.protobuf.message.Message):
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        only_hidden: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "page_size", b"page_size", "page_token", b"page_token", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["key", b"key", "only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "session", b"session"]) -> None: ...
 
 global___SetServiceGetRequest = SetServiceGetRequest
 
@@ -469,12 +475,15 @@ class SetServiceListRequest(google.protobuf.message.Message):
     PAGE_SIZE_FIELD_NUMBER: builtins.int
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
+    ONLY_HIDDEN_FIELD_NUMBER: builtins.int
     prefix: builtins.str
     """Only keys that begin with this. At most 512 bytes. Default: all keys."""
     page_size: builtins.int
     """Maximum sets per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB."""
     page_token: builtins.str
     """The previous page's `next_page_token`, for the same prefix. Empty for the first page."""
+    only_hidden: builtins.bool
+    """Whether to list instead the sets that have hidden elements, as in Get, without their sizes. Default: false."""
     @property
     def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
@@ -486,9 +495,10 @@ class SetServiceListRequest(google.protobuf.message.Message):
         page_size: builtins.int = ...,
         page_token: builtins.str = ...,
         session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        only_hidden: builtins.bool = ...,
     ) -> None: ...
     def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]) -> None: ...
 
 global___SetServiceListRequest = SetServiceListRequest
 

@@ -320,9 +320,10 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
         sets, key, response = node.engine.store.sets, request.key, set_pb2.SetServiceGetResponse()
         first = (start.last[0], start.last[1:]) if start.last else None
         read: list[Record] = []
+        iter_elements = sets.iter_hidden if request.only_hidden else sets.iter_elements
 
         def add_elements(last: Value | None) -> Iterator[tuple[Value, common_pb2.Value]]:
-            ordered = sets.iter_elements(key, first if last is None else value_sort_key(last), node.driver.now())
+            ordered = iter_elements(key, first if last is None else value_sort_key(last), node.driver.now())
             elements = list(islice(ordered, min(limit + 1 - len(response.elements), LIST_BATCH_SIZE)))
             read.extend(sets.list_additions(key, elements))
             add = response.elements.add
@@ -334,7 +335,7 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
             kind, data = value_sort_key(page[-1][0])
             listed = ListedData((Kind.SET_ELEMENT,), key)
             response.next_page_token = node.page_tokens.issue_token(start, bytes([kind]) + data, listed)
-        response.size = sets.size(key, node.driver.now())
+        response.size = 0 if request.only_hidden else sets.size(key, node.driver.now())
         if session := common.encode_read_session(read):
             response.session.CopyFrom(session)
         return response
@@ -413,8 +414,16 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
                 if size := store.sets.size(key, self._node.driver.now()):
                     yield key, set_pb2.SetSummary(key=key, size=size)
 
+        def hidden_sets(_: str, last: str | None) -> Iterator[tuple[str, set_pb2.SetSummary]]:
+            for key in iter_keys(store.sets.hidden_keys, parts, last):
+                if any(store.sets.iter_hidden(key, None, self._node.driver.now())):
+                    yield key, set_pb2.SetSummary(key=key)
+
         items, token = await self._node.list_page(
-            "sets", request, sets, ListedData((Kind.SET_ELEMENT,), request.prefix)
+            "sets",
+            request,
+            hidden_sets if request.only_hidden else sets,
+            ListedData((Kind.SET_ELEMENT,), request.prefix),
         )
         return set_pb2.SetServiceListResponse(sets=items, next_page_token=token)
 
