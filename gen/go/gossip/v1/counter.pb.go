@@ -1482,7 +1482,7 @@ func (x *CounterServiceResetWindowResponse) GetDurability() Durability {
 // Request of ListWindow.
 type CounterServiceListWindowRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required.
 	Window *durationpb.Duration `protobuf:"bytes,2,opt,name=window,proto3" json:"window,omitempty"`
@@ -1637,7 +1637,7 @@ func (x *CounterServiceListWindowResponse) GetWindowLengths() []*durationpb.Dura
 // Request of List.
 type CounterServiceListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Maximum counters per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB.
 	PageSize int32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -1765,7 +1765,7 @@ func (x *CounterServiceListResponse) GetNextPageToken() string {
 // Request of Watch.
 type CounterServiceWatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// As in KeyValueService.Watch. Empty for a new watch.
 	ResumeToken string `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`

@@ -635,7 +635,7 @@ func (x *HistoryServiceGetResponse) GetNextPageToken() string {
 // Request of ListChanges.
 type HistoryServiceListChangesRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys that have a history.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys that have a history.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The member whose journal to read, as in Get. Default: the connected node.
 	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -808,7 +808,7 @@ func (x *HistoryServiceListChangesResponse) GetNextPageToken() string {
 // Request of ListDisplaced.
 type HistoryServiceListDisplacedRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The member whose writes to list, as in Get. Default: the connected node.
 	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`

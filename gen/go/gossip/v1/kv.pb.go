@@ -748,7 +748,7 @@ func (x *KeyValueServiceDeleteResponse) GetFound() bool {
 // Request of List.
 type KeyValueServiceListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Maximum entries per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB. Only
 	// an empty `next_page_token` ends the listing.
@@ -762,7 +762,7 @@ type KeyValueServiceListRequest struct {
 	OnlyHidden bool `protobuf:"varint,5,opt,name=only_hidden,json=onlyHidden,proto3" json:"only_hidden,omitempty"`
 	// Lists one level: the keys that contain this text after the prefix, such as "/", are replaced by their folders. A
 	// folder is such a key up to and including the first separator. It is one entry of a page, and is listed only if the
-	// caller may read a key in it. At most 512 bytes. Default: no folders.
+	// caller may read a key in it. At most 4 KiB. Default: no folders.
 	Separator string `protobuf:"bytes,6,opt,name=separator,proto3" json:"separator,omitempty"`
 	// Whether entries have only `key` and `is_folder`. Default: false.
 	KeysOnly bool `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
@@ -1721,7 +1721,7 @@ func (x *KeyValueServiceApplyResponse) GetConflict() *Conflict {
 // Request of Watch.
 type KeyValueServiceWatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// The last `resume_token` received for the same prefix. The node then sends only later changes. If it no longer has
 	// them, or the token is from another node, it sends RESET and a snapshot. Empty for a new watch.

@@ -919,7 +919,7 @@ func (x *SetServiceRemoveResponse) GetRemoved() uint32 {
 // Request of List.
 type SetServiceListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// Maximum sets per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB.
 	PageSize int32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
@@ -1056,7 +1056,7 @@ func (x *SetServiceListResponse) GetNextPageToken() string {
 // Request of Watch.
 type SetServiceWatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Only keys that begin with this. At most 512 bytes. Default: all keys.
+	// Only keys that begin with this. At most 4 KiB. Default: all keys.
 	Prefix string `protobuf:"bytes,1,opt,name=prefix,proto3" json:"prefix,omitempty"`
 	// As in KeyValueService.Watch. Empty for a new watch.
 	ResumeToken string `protobuf:"bytes,2,opt,name=resume_token,json=resumeToken,proto3" json:"resume_token,omitempty"`

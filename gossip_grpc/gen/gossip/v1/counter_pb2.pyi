@@ -746,7 +746,7 @@ class CounterServiceListWindowRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     ago: builtins.int
     """0 for the current window, 1 for the one before it, and so on. Not negative."""
     page_size: builtins.int
@@ -817,7 +817,7 @@ class CounterServiceListRequest(google.protobuf.message.Message):
     PAGE_TOKEN_FIELD_NUMBER: builtins.int
     SESSION_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     page_size: builtins.int
     """Maximum counters per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB."""
     page_token: builtins.str
@@ -876,7 +876,7 @@ class CounterServiceWatchRequest(google.protobuf.message.Message):
     ALLOW_BATCHES_FIELD_NUMBER: builtins.int
     BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     resume_token: builtins.str
     """As in KeyValueService.Watch. Empty for a new watch."""
     report_sync: builtins.bool

@@ -336,7 +336,7 @@ class HistoryServiceListChangesRequest(google.protobuf.message.Message):
     WITH_VALUES_FIELD_NUMBER: builtins.int
     SINCE_TIME_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys that have a history."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys that have a history."""
     node_id: builtins.str
     """The member whose journal to read, as in Get. Default: the connected node."""
     all_nodes: builtins.bool
@@ -417,7 +417,7 @@ class HistoryServiceListDisplacedRequest(google.protobuf.message.Message):
     WITH_VALUES_FIELD_NUMBER: builtins.int
     SINCE_TIME_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     node_id: builtins.str
     """The member whose writes to list, as in Get. Default: the connected node."""
     all_nodes: builtins.bool

@@ -415,7 +415,7 @@ class KeyValueServiceListRequest(google.protobuf.message.Message):
     KEYS_ONLY_FIELD_NUMBER: builtins.int
     REVERSE_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     page_size: builtins.int
     """Maximum entries per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB. Only
     an empty `next_page_token` ends the listing.
@@ -429,7 +429,7 @@ class KeyValueServiceListRequest(google.protobuf.message.Message):
     separator: builtins.str
     """Lists one level: the keys that contain this text after the prefix, such as "/", are replaced by their folders. A
     folder is such a key up to and including the first separator. It is one entry of a page, and is listed only if the
-    caller may read a key in it. At most 512 bytes. Default: no folders.
+    caller may read a key in it. At most 4 KiB. Default: no folders.
     """
     keys_only: builtins.bool
     """Whether entries have only `key` and `is_folder`. Default: false."""
@@ -888,7 +888,7 @@ class KeyValueServiceWatchRequest(google.protobuf.message.Message):
     ALLOW_BATCHES_FIELD_NUMBER: builtins.int
     BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     resume_token: builtins.str
     """The last `resume_token` received for the same prefix. The node then sends only later changes. If it no longer has
     them, or the token is from another node, it sends RESET and a snapshot. Empty for a new watch.

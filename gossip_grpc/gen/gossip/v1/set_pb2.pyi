@@ -477,7 +477,7 @@ class SetServiceListRequest(google.protobuf.message.Message):
     SESSION_FIELD_NUMBER: builtins.int
     ONLY_HIDDEN_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     page_size: builtins.int
     """Maximum sets per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB."""
     page_token: builtins.str
@@ -539,7 +539,7 @@ class SetServiceWatchRequest(google.protobuf.message.Message):
     ALLOW_BATCHES_FIELD_NUMBER: builtins.int
     BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
     prefix: builtins.str
-    """Only keys that begin with this. At most 512 bytes. Default: all keys."""
+    """Only keys that begin with this. At most 4 KiB. Default: all keys."""
     resume_token: builtins.str
     """As in KeyValueService.Watch. Empty for a new watch."""
     report_sync: builtins.bool
