@@ -74,6 +74,8 @@ def test_hidden_elements_are_found_without_a_scan_of_others():
             assert list(sets.iter_hidden("a", (0, b"1"), 1.0)) == ["2", b"1"]
             assert list(islice(sets.iter_hidden("b", None, 1.0), 2)) == ["0", "1"]
             assert list(sets.hidden_keys.after("", "a")) == ["b", "c"]
+        assert list(sets.iter_hidden("a", None, 0.0)) == ["1", "2", "x", b"1"]
+        assert list(sets.iter_hidden("a", (0, b"2"), 1.0)) == [b"1"]
         engine.store.leases.set_down("a", 1.0, down=False)
         assert list(sets.iter_hidden("c", None, 1.0)) == list(sets.hidden_keys.after("b")) == []
         return work.lines
