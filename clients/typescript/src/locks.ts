@@ -1,4 +1,5 @@
 // Holds a lock, and follows its holders. LockService in lock.proto states the rules.
+
 import { randomUUID } from "node:crypto";
 import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
 import { status } from "@grpc/grpc-js";
@@ -6,6 +7,7 @@ import { call, createTimeoutError } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError, isTransient } from "./errors.js";
 import { LockService, type Hold as WireHold } from "./gen/gossip/v1/lock_pb.js";
+import { checkOptionNames, LOCK_OPTIONS } from "./options.js";
 import { createScope, pause } from "./waiting.js";
 
 /** The share of the TTL for which a hold is valid despite clocks that drift. */
@@ -148,6 +150,7 @@ export async function runLocked<T>(
   options: LockOptions,
 ): Promise<T> {
   if (typeof work !== "function") throw new TypeError("the work must be a function: lock(name, work, options)");
+  checkOptionNames(options, LOCK_OPTIONS);
   const hold = await acquire(connection, name, options);
   let result: T;
   try {

@@ -550,3 +550,15 @@ test("slow updates that decline to write run concurrently", async () => {
   await Promise.allSettled(Array.from({ length: 10 }, () => client.update("declined", decline, { timeout: 60_000 })));
   assert.match(steps.join(" "), /begin begin/);
 });
+
+test("a misspelled option is rejected before anything is written", async () => {
+  const calls = [
+    () => client.put("misspelled", "v", { ttlMs: 1000 }),
+    () => client.create("misspelled", "v", { ex: 1 }),
+    () => client.update("misspelled", () => "v", { TTL: 1000 }),
+    () => client.get("misspelled", { linearisable: true }),
+    () => client.lock("misspelled", () => client.put("misspelled", "v"), { timeout: 1000 }),
+  ];
+  for (const call of calls) await assert.rejects(call, { name: "TypeError", message: /is unknown; the options are/ });
+  assert.equal(await client.get("misspelled", { ttl: 1000 }), undefined);
+});
