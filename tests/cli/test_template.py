@@ -300,6 +300,7 @@ def test_watches_that_start_together_share_one_status_call() -> None:
     assert count == 1
 
 
+@pytest.mark.real
 async def test_a_failing_command_is_logged_once_and_retried(node: Node, tmp_path: Path) -> None:
     there, done = tmp_path / "there", tmp_path / "done"
     command = f"sh -c 'test -e {there} && touch {done}'"
