@@ -40,7 +40,7 @@ SCALARS: dict[int, st.SearchStrategy[Any]] = {
 def messages(draw: st.DrawFn, kind: Descriptor) -> Message:
     """A message with any of its fields."""
     made = GetMessageClass(kind)()
-    if kind.full_name == "google.protobuf.Duration":
+    if kind.full_name in ("google.protobuf.Duration", "google.protobuf.Timestamp"):
         made.FromNanoseconds(draw(st.integers(-(10**18), 10**18)))  # type: ignore[attr-defined]
         return made
     for field in draw(st.lists(st.sampled_from(list(kind.fields)), unique=True)) if kind.fields else ():
