@@ -71,6 +71,7 @@ class _TurnoverGenerator:
         self._kill_workers()
         self._stop_nodes(self._rng.choice(["leave", "crash"]), len(self._running))
         self._now += LEAVE_TIMEOUT
+        self._disks.clear()  # the new cluster refuses them (core/node/addressing.py), which reuse/ tests
         self._running = [f"n{self._created + 1}"]  # its own seed
         self._running = self._join_nodes(3)
 
