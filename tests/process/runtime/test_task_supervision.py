@@ -207,7 +207,7 @@ async def cluster(
         await asyncio.gather(b.renew("web", 1), c.renew("web", 2))
         files = {"services_file": str(folder / "services.toml"), "data_dir": str(folder / "data")}
         loaded = Loaded(config("a", b, dns_listen="127.0.0.1:0", **files), {})
-        signals = SimpleNamespace(hand_over=lambda _, to: take.append(to))
+        signals = SimpleNamespace(hand_over=lambda _, to: take.append(to), ignore_all_but_stops=lambda _: None)
         running = asyncio.create_task(process.Process(loaded, lambda: loaded, cast("Any", signals)).run())
         while not (started and started[0].health().ready):
             assert not running.done(), running.result()
