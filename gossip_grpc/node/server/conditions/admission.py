@@ -21,7 +21,7 @@ RATE_PERIOD = 1.0
 MIN_RATE = 32.0
 """The calls a second that are assumed of a node that has been idle."""
 
-WAIT_SHARE, WORK_SHARE = 0.3, 0.4
+WAIT_SHARE, WORK_SHARE = 0.4, 0.2
 """The share of its time for which a call waits here, and the share of the rest that it may expect to take."""
 
 
