@@ -15,6 +15,4 @@ def test_every_method_without_a_row_exists():
 @pytest.mark.no_cover
 async def test_the_work_of_each_method_follows_its_job():
     rows = await method_growth.measure_growth(runs=3)
-    assert {(row.what, row.who) for row in rows if row.met is False} == {
-        ("EventService.Subscribe", "ten times the other data")  # retained events have no index of their topics
-    }
+    assert not {(row.what, row.who) for row in rows if row.met is False}

@@ -22,6 +22,7 @@ from heapq import heappop, heappush
 from gossip_grpc.core.crdt.event_gaps import EventGaps
 from gossip_grpc.core.model.changes import ChangeLog, EventUpdate
 from gossip_grpc.core.model.records import Event, Origin, Record, value_bytes_of
+from gossip_grpc.core.model.sorted_keys import SortedItems
 from gossip_grpc.core.model.version_vector import Coverage
 
 MAX_PUBLISHERS = 10_000
@@ -58,6 +59,7 @@ class EventBuffer:
         self._changes = changes
         self._number = 0
         self._delivered: dict[int, tuple[float, Record]] = {}  # by delivery number, with the delivery time
+        self._by_topic: SortedItems[tuple[str, int]] = SortedItems()  # the same events: topic and delivery number
         self._last_delivered: dict[Origin, int] = {}  # sequence of the last delivered event
         self._waiting: dict[Origin, dict[int, tuple[float, Record]]] = {}  # by the predecessor's sequence
         self._awaited: dict[Origin, list[int]] = {}  # min-heaps of awaited sequences; may have stale entries
@@ -158,6 +160,13 @@ class EventBuffer:
         """Return the event with this delivery number, which must be in `retained_numbers`."""
         return self._delivered[number][1]
 
+    def numbers_of_topic(self, name: str, *, is_prefix: bool) -> Iterator[int]:
+        """Yield the delivery numbers of the retained events of a topic, or of all topics with a prefix, by topic."""
+        for topic, number in self._by_topic.items((name, 0)):
+            if not (topic.startswith(name) if is_prefix else topic == name):
+                return
+            yield number
+
     @property
     def is_over_budget(self) -> bool:
         """Whether the retained payloads exceed `MAX_RETAINED_BYTES`."""
@@ -173,6 +182,7 @@ class EventBuffer:
             if now - since < retention and self._delivered_bytes <= MAX_RETAINED_BYTES:
                 break
             del self._delivered[number]
+            self._by_topic.discard((event_of(record).topic, number))
             self._delivered_bytes -= _payload_bytes(record)
             self._requests.pop(_request_key(record), None)
             self._size -= 1
@@ -228,6 +238,7 @@ class EventBuffer:
                 self._requests[request] = event
             self._number += 1
             self._delivered[self._number] = (now, event)
+            self._by_topic.add((request[0], self._number))
             self._delivered_bytes += _payload_bytes(event)
             if self._changes.is_watched:
                 self._changes.add(EventUpdate(event))

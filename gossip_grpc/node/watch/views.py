@@ -6,13 +6,14 @@ Subscribers receive retained events only on request. Watchers of members receive
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice, starmap, zip_longest
 from typing import Any, Generic, NamedTuple, TypeVar, cast
 
-from gossip_grpc.core.crdt.events import event_of
+from gossip_grpc.core.crdt.events import EventBuffer, event_of
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberChange, MemberState
@@ -49,6 +50,9 @@ MAX_EVENT_BYTES = digests.MAX_MESSAGE_BYTES - 64
 
 CHUNK_EVENTS = 1_000
 """Number of retained events that one chunk examines."""
+
+MAX_INDEXED_EVENTS = 20_000
+"""The most retained events that a subscriber looks up by topic. With more, sending them costs more than a scan."""
 
 MAX_RETENTION_OVERRUNS = 3
 """How often retained events may expire ahead of a subscriber before it counts as slow.
@@ -387,6 +391,14 @@ class TopicFilter:
     def __contains__(self, topic: str) -> bool:
         return topic in self._exact or topic.startswith(self._prefixes)
 
+    def index_retained(self, events: EventBuffer) -> Callable[[int], int]:
+        """Return a function that gives the first delivery number, from a given one on, that may be of these topics."""
+        stop = events.retained_numbers.stop
+        matches = (events.numbers_of_topic(name.removesuffix("*"), is_prefix=name[-1] == "*") for name in self.patterns)
+        found = list(islice(chain.from_iterable(matches), MAX_INDEXED_EVENTS + 1))
+        numbers = events.retained_numbers if len(found) > MAX_INDEXED_EVENTS else sorted(found)
+        return lambda first: numbers[at] if (at := bisect_left(numbers, first)) < len(numbers) else max(first, stop)
+
 
 def _format_event_scope(patterns: Iterable[str]) -> str:
     return f"event {sorted(set(patterns))}"
@@ -453,25 +465,28 @@ class EventView(_Markers[event_pb2.EventServiceSubscribeResponse]):
     def _retained_chunks(self) -> Iterator[Iterable[event_pb2.EventServiceSubscribeResponse]]:
         """Yield the retained events from the oldest to the newest. Later events come from the log."""
         events = self._store.events
-        following, overtaken = events.retained_numbers.start, 0
+        skip_other_topics = self._topics.index_retained(events)
+        following, overtaken = skip_other_topics(events.retained_numbers.start), 0
         if self._is_continuing and self._has_unreported_loss():  # it may have occurred while the RESET was sent
             yield [self._reset_for_loss("events after this subscriber's position are no longer retained")]
         while self._reading:
             kept = events.retained_numbers
             if following < kept.start and self._before and not events.gaps.is_behind_horizon(self._before):
-                following = kept.start  # the subscriber has received the expired events elsewhere
+                following = skip_other_topics(kept.start)  # the subscriber has received the expired events elsewhere
             if following < kept.start:
                 cause = "events expired before this subscriber had read them"
                 if (overtaken := overtaken + 1) > MAX_RETENTION_OVERRUNS:
                     raise LimitError(f"{cause}; start over, and read faster", reason=Reason.SLOW_WATCHER)
-                following = kept.start
+                following = skip_other_topics(kept.start)
                 yield [self._reset_for_loss(cause)]
                 continue
             found: list[Record] = []
             size, first = 0, following
-            for number in range(following, min(following + CHUNK_EVENTS, kept.stop)):
-                following = number + 1
-                record = self._store.events.get_delivered(number)
+            for _ in range(CHUNK_EVENTS):
+                if following >= kept.stop:
+                    break
+                record = events.get_delivered(following)
+                following = skip_other_topics(following + 1)
                 if self._is_wanted(record):
                     found.append(record)
                     size += event_size(record)

@@ -266,9 +266,10 @@ async def read(stream: AsyncGenerator[event_pb2.EventServiceSubscribeResponse, N
     steps=st.lists(st.tuples(st.integers(0, 5), st.integers(0, 5)), max_size=20),
     piece=st.integers(1, 7),
     piece_bytes=st.sampled_from([1, 500, 1 << 20]),
+    indexed=st.sampled_from([5, 100]),
 )
 def test_no_event_is_lost_or_duplicated_however_reads_and_publishes_interleave(
-    before: int, steps: list[tuple[int, int]], piece: int, piece_bytes: int
+    before: int, steps: list[tuple[int, int]], piece: int, piece_bytes: int, indexed: int
 ) -> None:
     async def run() -> list[str]:
         subscribed = Subscribed()
@@ -302,6 +303,7 @@ def test_no_event_is_lost_or_duplicated_however_reads_and_publishes_interleave(
     with pytest.MonkeyPatch.context() as monkeypatch:
         monkeypatch.setattr(views, "CHUNK_EVENTS", piece)
         monkeypatch.setattr(views, "CHUNK_BYTES", piece_bytes)
+        monkeypatch.setattr(views, "MAX_INDEXED_EVENTS", indexed)
         asyncio.run(asyncio.wait_for(run(), DEADLINE))
 
 
@@ -365,6 +367,26 @@ async def test_a_subscriber_gets_a_reset_if_unread_events_expire(
         subscribed.publish("7", now=65.0)
         assert await read(stream, 3) == ["5", "6", "7"]
         assert (await anext(stream)).kind == event_pb2.SUBSCRIPTION_EVENT_KIND_CURRENT
+
+
+async def test_overlapping_patterns_get_each_retained_event_once_in_delivery_order():
+    subscribed = Subscribed()
+    for topic in ("news/b", "new", "news/a", "news", "newt", "news/b", "z", "zz"):
+        subscribed.publish(topic, topic)
+    async with aclosing(subscribed.subscribe("news/*", "news/b", "z")) as stream:
+        assert await read(stream, 4) == ["news/b", "news/a", "news/b", "z"]
+        assert (await anext(stream)).kind == event_pb2.SUBSCRIPTION_EVENT_KIND_CURRENT
+
+
+async def test_unread_events_of_other_topics_expire_without_a_reset(monkeypatch):
+    monkeypatch.setattr(views, "CHUNK_EVENTS", 1)
+    subscribed = Subscribed()
+    for now, topic in enumerate("tuut"):
+        subscribed.publish(str(now), topic, now=now)
+    async with aclosing(subscribed.subscribe()) as stream:
+        assert await read(stream, 1) == ["0"]
+        subscribed.store.forget_events(62.5, 60.0)
+        assert await read(stream, 1) == ["3"]
 
 
 async def test_a_subscriber_that_reads_more_slowly_than_events_expire_is_disconnected(
