@@ -74,7 +74,7 @@ RATE_CASES = (
 LONE_CASES = (Case("a lone put", "put", 1, pause=LONE_PAUSE), Case("a lone get", "get", 1, pause=LONE_PAUSE))
 CPU_CASES = (PUTS, INCREMENTS, ONE_COUNTER, GETS, *LONE_CASES)
 
-MIN_RATIOS_TO_ETCD = {PUTS: 1.0, GETS: 1.25, INCREMENTS: 0.8}
+MIN_RATIOS_TO_ETCD = {PUTS: 1.1, GETS: 1.4, INCREMENTS: 0.8}
 """The targets for the nghttp2 engine."""
 
 
