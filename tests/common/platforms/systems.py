@@ -50,14 +50,14 @@ async def run(*command: str, code: int = 0) -> str:
 
 
 @asynccontextmanager
-async def running_node(*flags: str) -> AsyncIterator[NodeProcess]:
+async def running_node(*flags: str, waits: bool = True) -> AsyncIterator[NodeProcess]:
     ports = ("--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0")
     async with started(*CLI, "node", *ports, *flags) as process:
         node = NodeProcess(process)
         try:
             line = await node.wait_for_log("node started")
             node.peer_address, node.client_address = line["peer_address"], line["client_address"]
-            if "--join" in flags:
+            if "--join" in flags and waits:
                 await node.wait_for_log("ready")
             yield node
         finally:

@@ -105,12 +105,14 @@ async def test_the_readme_and_the_short_lived_worker(monkeypatch: pytest.MonkeyP
     monkeypatch.setenv("GOSSIP_ADDRESS", ports["7947"])
     session = relocate(readme_session().replace("\\\n", ""))
     async with AsyncExitStack() as stack:
+        nodes = []
         for line in re.findall(r"^gossip-grpc (.*)", session, re.MULTILINE):
             words = shlex.split(line.partition(" 2> ")[0])
             if words[0] == "node":
                 defaults = ("--peer-listen", ports["7946"], "--client-listen", ports["7947"])
-                await stack.enter_async_context(running_node(*defaults, *words[1:]))
+                nodes.append(await stack.enter_async_context(running_node(*defaults, *words[1:], waits=False)))
             else:
+                await nodes[-1].wait_for_log("ready")  # the shell's loop
                 printed = await run("gossip-grpc", *words)
         assert printed == "on"
         printed = await run("python", "-c", relocate(programs_of("README.md")[0]))
