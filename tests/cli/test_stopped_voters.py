@@ -12,7 +12,10 @@ from tests.support.nodes import config, settle, until
 @pytest.mark.parametrize("is_reaped", [False, True])
 @pytest.mark.parametrize("arguments", [["--absent"], ["n1", "n2"]], ids=["absent", "by name"])
 async def test_the_last_voter_writes_again_once_the_stopped_ones_are_forgotten(arguments, is_reaped, tmp_path):
-    settings, nodes = {"initial_voters": ("n0", "n1", "n2"), **({"reap_after": 1} if is_reaped else {})}, []
+    settings, nodes = (
+        {"initial_voters": ("n0", "n1", "n2"), **({"reap_after": 1, "gossip_interval": 0.2} if is_reaped else {})},
+        [],
+    )
     async with AsyncExitStack() as stack:
         for name in "n0", "n1", "n2":  # a voter without a disk retires when it stops
             node = Node(config(name, *nodes[:1], data_dir=str(tmp_path / name), **settings))

@@ -102,7 +102,7 @@ class _ScheduleGenerator:
             self.faults += [self.add_blackhole, self.add_blackhole]
         # For members that leave or stay down, and are reaped.
         self.departures = random.Random(f"departures {seed}")
-        self.reap_after = self.departures.choice([0, 0, 0, 0, 6, 15])
+        self.reap_after = self.departures.choice([0, 0, 0, 0, 6, 15]) * (int(LONG_SCHEDULE_FACTOR) if self.long else 1)
         if self.reap_after:
             self.faults += [self.add_leave, self.add_leave, self.add_outage, self.partition_until_reaped]
         # For windows, rate limits, deleted counters, set elements with a TTL, and clocks that are off by a day.

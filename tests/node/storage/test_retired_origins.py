@@ -17,7 +17,8 @@ from tests.support.processes import DEADLINE
 
 def config(name: str, **settings: Any) -> Config:
     ports = {"peer_listen": "127.0.0.1:0", "client_listen": "127.0.0.1:0"}
-    return Config(node_id=name, reap_after=1, tombstone_retention=1, profile="local", **ports, **settings)
+    timers = {"reap_after": 1, "gossip_interval": 0.2, "tombstone_retention": 1}
+    return Config(node_id=name, profile="local", **timers, **ports, **settings)
 
 
 @pytest.mark.long

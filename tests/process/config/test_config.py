@@ -861,3 +861,9 @@ def test_restricted_clients_need_a_secured_peer_port(guard) -> None:
     peer_tls = {"peer_tls_cert": "cert", "peer_tls_key": "key", "peer_tls_ca": "ca", "peer_tls_name": "nodes"}
     for remedy in {"cluster_key_file": "key"}, peer_tls, {"insecure": "on"}:
         Config(**guard, **remedy)
+
+
+def test_a_member_cannot_be_reaped_before_all_nodes_have_heard_of_its_death():
+    assert Config(reap_after=30, gossip_interval=10).reap_after == 30
+    with pytest.raises(ConfigError, match=r"reap_after .*: got 29s, expected at least 30s"):
+        Config(reap_after=29, gossip_interval=10)
