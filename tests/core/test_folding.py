@@ -24,7 +24,8 @@ WORKERS = "1s n4 add jobs 5", "1s n5 add jobs -2", "2s leave n4", "2s leave n5"
 
 
 def simulate(*actions, until=0.0, reap=4, clock="hybrid"):
-    lines = [f"cluster 5 reap={reap}s retire=1 clock={clock}", *(f"at {action}" for action in actions), "end 999s"]
+    timers = f"reap={reap}s pause=1.5s heartbeat=0.5s"  # a period outlasts the detection of a stall
+    lines = [f"cluster 5 {timers} retire=1 clock={clock}", *(f"at {action}" for action in actions), "end 999s"]
     world = Simulation(parse("\n".join(lines)), 1)
     world.run_until(until)
     return world
@@ -70,6 +71,14 @@ def time_of(step):
     written = world.now
     run_until_records(world, 1)
     return {"named": 3.0, "written": written, "replicated": written + 3, "committed": world.now}[step]
+
+
+def test_the_time_for_which_an_heir_has_stalled_delays_its_commit():
+    written = time_of("written")
+    world = simulate(*WORKERS, f"{written + 0.1:.3f}s pause n1", f"{written + 1.7:.3f}s resume n1", until=written)
+    run_until_records(world, 5)
+    run_until_records(world, 1)
+    assert world.now >= time_of("committed") + 1
 
 
 @pytest.mark.long

@@ -180,6 +180,11 @@ class DetectorSettings:
         return RING_COUNT * self.heartbeat_interval + self.acceptable_pause
 
     @property
+    def detection_time(self) -> float:
+        """Seconds within which a stalled member is suspected, even if only one of its monitors is running."""
+        return self.isolation_timeout + self.probe_timeout + self.relay_timeout + self.outage_timeout
+
+    @property
     def silence_probe_delay(self) -> float:
         """Seconds without any message after which a node probes its monitors (core/liveness/silence.py)."""
         return max(self.acceptable_pause / 2, 2 * self.heartbeat_interval)

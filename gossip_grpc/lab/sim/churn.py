@@ -52,7 +52,7 @@ def generate_churn(seed: int) -> str:
     actions += [(at, "check") for at in range(30, end + 15, 3)]
     settings = (
         f"strategy={rng.choice(['push', 'pull', 'push-pull'])} chunk={rng.choice([64, 4096])} "
-        f"retire={rng.choice([1, 1, 2])} retention={rng.choice([2, 5])}s reap=6s"
+        f"retire={rng.choice([1, 1, 2])} retention={rng.choice([2, 5])}s reap=6s pause=2s"
     )
     lines = [f"at {at:.3f}s {action.format(i=f'v{index}')}" for index, (at, action) in enumerate(sorted(actions))]
     head = [f"cluster 3 {settings}", f"network latency={rng.choice(['1ms', '1ms..100ms'])}"]

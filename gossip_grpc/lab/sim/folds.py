@@ -39,7 +39,7 @@ def generate_folding(seed: int) -> str:
     end = max(at for at, _ in actions) + 4 * _REAP_AFTER
     settings = (
         f"strategy={rng.choice(['push', 'pull', 'push-pull'])} chunk={rng.choice([64, 4096])} "
-        f"retire=1 retention={rng.choice([5, 3600])}s reap={_REAP_AFTER}s"
+        f"retire=1 retention={rng.choice([5, 3600])}s reap={_REAP_AFTER}s pause=2s"
     )
     head = [f"cluster {count} {settings}", f"network latency={rng.choice(['1ms', '1ms..100ms'])}"]
     lines = [f"at {at:.3f}s {action}" for at, action in sorted(actions)]
