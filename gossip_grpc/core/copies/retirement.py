@@ -7,7 +7,8 @@ A *retirement* has two rounds, each of which waits until another member holds al
 | bulk  | serves as usual                             | with a confirmation, and the final round starts           |
 | final | rejects writes, and confirms no more copies | with a confirmation, and the node leaves                  |
 
-The bulk round starts again after `FINAL_ROUND_TIMEOUT`, or as soon as the members that confirmed it have gone.
+The bulk round starts again after `FINAL_ROUND_TIMEOUT`, or as soon as the members that confirmed it have gone. A
+voter stays if the site's conditional writes would stop without it, because a retired disk never votes again.
 
 Two nodes in their final rounds must not rely on each other, nor block each other. So the one with the greater ID
 returns to its bulk round, which discards its confirmations, and then confirms the other's data.
@@ -18,7 +19,7 @@ from __future__ import annotations
 from gossip_grpc.core.copies.waits import Copy, CopyQuery, CopyWait, Durability, WantedCopies, list_all_writes
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.replica.compatibility import mark_retired
-from gossip_grpc.errors import NotReadyError, Reason
+from gossip_grpc.errors import LocalError, NotReadyError, Reason
 
 FINAL_ROUND_TIMEOUT = 10.0
 """The most seconds for which a retiring node rejects writes at a time. It allows for one query that times out."""
@@ -59,6 +60,13 @@ class Retirement:
             copies = self._wait.advance(now)
         if copies is None:
             return None
+        if absent := self._engine.conditions.rules.list_needed_for_retirement():
+            raise LocalError(
+                "the node keeps running, because its site would lose the majority of its voters while "
+                f"{', '.join(absent)} cannot vote. First start each, or run `gossip-grpc members forget NODE` for one "
+                "that is permanently lost",
+                reason=Reason.MEMBER_UNREACHABLE,
+            )
         if self.is_final and self._was_deciding:
             self.start_round(now, is_final=True)
             return self._wait.advance(now)

@@ -105,6 +105,23 @@ def test_the_voters_grow_and_shrink_down_to_one_as_they_retire():
     assert list_voters(world) == ["n1"]
 
 
+@pytest.mark.parametrize("absence", ["crash n2", "leave n2 disk"])
+def test_a_voter_does_not_retire_while_the_others_would_be_no_majority(absence):
+    steps = f"at 1s update n1 list; at 2s {absence}; at 6s retire n3 5s; at 12s update n1 list"
+    world = play(f"{DECLARED}; {DISKS}; {steps}; at 13s restart n2; at 18s retire n3 5s; at 24s update n1 list", 12.5)
+    assert world.copies.outcomes == {("retire", Reason.MEMBER_UNREACHABLE): 1}
+    assert finish(world, 26.0) == [ACKNOWLEDGED] * 3
+    assert list_voters(world) == ["n1", "n2"]
+
+
+def test_one_of_five_voters_retires_while_another_is_down():
+    disks = f"{DISKS}; at 0s disk n4 2ms; at 0s disk n5 2ms"
+    steps = "at 1s update n1 list; at 2s crash n2; at 6s retire n3 5s; at 12s update n1 list"
+    world = play(f"cluster 5 declared=on; {disks}; {steps}", 14.0)
+    assert world.conditions.outcomes == [ACKNOWLEDGED] * 2
+    assert list_voters(world) == ["n1", "n2", "n4", "n5"]
+
+
 def test_a_node_names_the_voters_whose_absence_blocks_its_writes():
     world = play("cluster 5 declared=on; at 1s update n1 list; at 2s crash n2; at 2s crash n3; at 2s leave n4", 12.0)
     assert world.hosts["n1"].engine.conditions.rules.list_missing_voters() == ["n2", "n3", "n4"]
