@@ -60,6 +60,11 @@ def _read_text(path: str) -> str:
 
 
 def _parse_services(path: str, text: str, address: str) -> list[InstanceClaim]:
+    if not text.strip() and path != os.devnull:
+        raise ConfigError(
+            f"services_file: {path}: is empty, as if writing it had failed; if it should have no services, "
+            "write `service = []` into it"
+        )
     table = input_files.parse_toml(path, text)
     given = table.get("service", [])
     if table.keys() - {"service"} or not isinstance(given, list) or not all(isinstance(one, dict) for one in given):
@@ -137,11 +142,6 @@ class ServicesFile:
         ended = [registration for registration in self._registered if registration.is_deregistered]
         if self._registry.is_closed or not (is_new or ended) or (self._applied is not None and self._content != before):
             return
-        if self._registered and not self._content.strip():
-            raise ConfigError(
-                f"services_file: {self._path}: is empty, as if writing it had failed; to deregister all its services, "
-                "write `service = []` into it"
-            )
         gone = self._sync_registrations(_parse_services(self._path, *present))
         self._applied = present
         if is_new:

@@ -77,3 +77,15 @@ async def test_an_empty_services_file_deregisters_nothing(monkeypatch, tmp_path)
         assert await node.resolve("web")
         path.write_text("service = []\n")
         await until(lambda: not len(node.registry))
+
+
+async def test_a_node_does_not_start_with_an_empty_services_file(tmp_path):
+    (path := tmp_path / "services.toml").touch()
+    with pytest.raises(ConfigError, match="is empty"):
+        async with Node(config(services_file=str(path))):
+            pass
+
+
+def test_the_last_service_of_a_file_can_be_commented_out(tmp_path):
+    (path := tmp_path / "services.toml").write_text('# [[service]]\n# name = "web"\n')
+    assert definitions.read_services(str(path), "127.0.0.1") == []
