@@ -74,6 +74,29 @@ def list_signers(issued: x509.Certificate, candidates: Sequence[x509.Certificate
     ]
 
 
+@lru_cache(maxsize=10_000)
+def list_permitted_kinds(authorities: bytes, leaf: bytes, *issuers: bytes) -> frozenset[str] | None:
+    """Return the kinds of names for which all constrained CAs of a caller have a permitted subtree; None without one.
+
+    TLS libraries check only those kinds. So a CA that is limited to `team.example` could issue any URI.
+    """
+    sent = _parse_certificates(b"\n".join(issuers))[:MAX_CHAIN_LENGTH]
+    chain = [*_parse_certificates(leaf), *sent]
+    kinds = [
+        permitted
+        for each in (*sent, *_parse_authorities(authorities))
+        if (permitted := _read_permitted_kinds(each)) and any(_has_signed(each, one) for one in chain)
+    ]
+    return frozenset.intersection(*kinds) if kinds else None
+
+
+def _read_permitted_kinds(certificate: x509.Certificate) -> frozenset[str]:
+    with suppress(*UNREADABLE):
+        subtrees = read_extensions(certificate)[x509.NameConstraints].permitted_subtrees
+        return frozenset(type(each).__name__ for each in subtrees or ())
+    return frozenset()
+
+
 def list_issuer_names(authorities: bytes) -> list[str]:
     """Return the names by which an access file knows the trusted certificates that can issue others."""
     names = []

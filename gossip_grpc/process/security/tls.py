@@ -188,7 +188,7 @@ class TrustCheck:
         if self._watched is None or not chain:
             return
         current = self._watched.current
-        if (end := _load_chain_check()(current.authorities, *chain)) == -inf:
+        if (end := _load_chains().find_trust_end(current.authorities, *chain)) == -inf:
             problem = (
                 "is from a cluster key that was removed; reconnect with the current key"
                 if current.tokens
@@ -200,12 +200,23 @@ class TrustCheck:
             return
         raise LocalError(f"the caller's certificate {problem}", reason=Reason.UNAUTHENTICATED)
 
+    def list_names(self, caller: Any) -> list[str]:
+        """Return a caller's alternative names, or else its common name, as far as its CAs may issue them."""
+        identity = caller.auth_context()
+        dns_names, uris = identity.get(_DNS, ()), identity.get("peer_uri", ())
+        found = [*dns_names, *uris] or identity.get("x509_common_name", ())
+        if self._watched is not None and (chain := read_chain(identity)):
+            kinds = _load_chains().list_permitted_kinds(self._watched.current.authorities, *chain)
+            if kinds is not None:
+                found = [*dns_names] * ("DNSName" in kinds) + [*uris] * ("UniformResourceIdentifier" in kinds)
+        return [name.decode(errors="replace") for name in found]
+
 
 @cache
-def _load_chain_check() -> Callable[..., float]:
-    from gossip_grpc.process.security.chains import find_trust_end  # noqa: PLC0415  cryptography takes time to import
+def _load_chains() -> Any:
+    from gossip_grpc.process.security import chains  # noqa: PLC0415  cryptography takes time to import
 
-    return find_trust_end
+    return chains
 
 
 def names_of(caller: Any) -> list[str]:

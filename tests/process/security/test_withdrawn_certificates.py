@@ -10,6 +10,7 @@ from types import SimpleNamespace
 
 import grpc.aio
 import pytest
+from cryptography import x509
 
 from gossip_grpc import ConfigError, Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
@@ -22,6 +23,7 @@ from tests.node.server.http2.conftest import engine, nghttp2  # noqa: F401  fixt
 from tests.node.server.http2.frames import KV, put
 from tests.node.server.http2.test_certificates import (
     CERTIFICATES,
+    CONSTRAINT,
     GRPCIO_DIFFERS,
     IS_CA,
     PEM,
@@ -173,6 +175,34 @@ async def test_a_pinned_client_cannot_call_with_a_certificate_that_it_has_signed
         await own.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
         with pytest.raises(grpc.RpcError):
             await signed.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+
+
+async def test_a_constrained_ca_issues_no_identity_of_another_kind(engine, tmp_path):  # noqa: F811
+    by_dns, by_uri = CONSTRAINT, x509.NameConstraints([x509.UniformResourceIdentifier("team")], None)
+    root = issue(None, IS_CA, by_dns, name="CN=constrained root")
+    (tmp_path / "ca.crt").write_bytes(ROOT.pem + root.pem)
+    entry = '[[client]]\ncertificate = "{}"\nrole = "write"\n'
+    (tmp_path / "access.toml").write_text("".join(map(entry.format, ("a.example", "id://team/a", "An App"))))
+    cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
+    files = {"client_tls_ca": str(tmp_path / "ca.crt"), "access_file": str(tmp_path / "access.toml")}
+
+    async def try_write(issuer, *extensions):
+        async with connect(node, issue(issuer, *extensions, name="CN=An App")) as channel:
+            try:
+                await channel.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+            except grpc.RpcError as error:
+                return error.details()
+            return "written"
+
+    async with Node(config(client_tls_cert=cert, client_tls_key=key, insecure="on", **files)) as node:
+        await node.wait_ready()
+        for issuer in intermediate(IS_CA, by_dns), root, intermediate(IS_CA, issuer=root):
+            assert await try_write(issuer, names("id://team/a", "a.example")) == "written"
+            assert "name constraints" in await try_write(issuer, names("id://team/a"))
+            assert "name constraints" in await try_write(issuer)
+        assert "name constraints" in await try_write(intermediate(IS_CA, by_uri), names("a.example"))
+        for issuer in ROOT, intermediate(IS_CA, by_uri):
+            assert await try_write(issuer, names("id://team/a")) == "written"
 
 
 @pytest.mark.parametrize("changed", [["ca"], ["access"], ["ca", "access"]], ids="+".join)
