@@ -210,9 +210,7 @@ class BaseDispatcher(ABC):
             return  # the monitor has already found another node, so this must not open the circuit breaker
         if failure.is_slow_handshake:
             pool.on_slow_handshake(connection)
-        elif self.connector.user_channel is None and (
-            connection.may_be_stuck(failure) or (len(self.targets) == 1 and connection.should_redial(failure))
-        ):
+        elif self.connector.user_channel is None and len(self.targets) == 1 and connection.should_redial(failure):
             pool.discard_connection(connection)
         try:
             attempts.on_failure(connection.target, failure)

@@ -18,8 +18,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, TypeAlias, TypeVar
 
-import grpc
-
 from gossip_grpc.client.calls import CancelToken, Stream, Stubs
 from gossip_grpc.client.transport import connections
 from gossip_grpc.client.transport.connections import MetadataChannel
@@ -90,14 +88,6 @@ class Connection:
             return failure.error.reason in (Reason.WATCH_LIMIT, Reason.QUEUE_LIMIT)
         node, now = self.node, time.monotonic()
         return node.heard_at > now - timeout and not (node.is_silent(now) or node.report.has_disk_problem)
-
-    def may_be_stuck(self, failure: Failure) -> bool:
-        """Whether an older grpcio may never reconnect this channel. A call drives a new channel's handshake itself.
-
-        Before 1.80, that is left to gRPC's backup poller. It is too slow for TLS, and some versions disable it.
-        """
-        is_affected = tuple(map(int, grpc.__version__.split(".")[:2])) < (1, 80)
-        return is_affected and failure.effect is FailureClass.UNREACHABLE and self.may_be_redialled
 
     def should_redial(self, failure: Failure) -> bool:
         """Whether a failed attempt at the only address is worth a new connection, which may lead to another node."""
