@@ -262,10 +262,14 @@ class _NodeCollector:
 
     def _lock_metrics(self) -> Iterator[Metric]:
         holds = iter_holds(self._node.engine.store, self._node.driver.now())
-        text = "1 for each held lock, with the client that holds it. Only the first locks by name have a series."
+        text = "The locks that a client holds, for the first ones by name. A secured node leaves `name` empty."
         held = GaugeMetricFamily("gossip_lock_held", text, labels=["name", "client"])
-        for name, hold in islice(holds, MAX_LABELLED_SERIES):
-            held.add_metric([name, hold.client], 1)
+        # A lock's name is data, like a key, and a scrape needs no token.
+        config, has_tls = self._node.config, self._node.certificates.clients is not None
+        is_secured = has_tls or config.access_file or addresses.is_socket(config.client_listen)
+        counts = Counter(("" if is_secured else name, hold.client) for name, hold in holds)
+        for labels, count in islice(counts.items(), MAX_LABELLED_SERIES):
+            held.add_metric(labels, count)
         yield held
 
     def _zone_metrics(self) -> Iterator[Metric]:
