@@ -231,6 +231,16 @@ class Registrations:
         marks = (self._store.registers.get(instances.key_of_holder(key, one)) for one in claim.holder_ids)
         return claim.is_unique and any(mark is not None for mark in marks)
 
+    def list_nodes_to_inform(self, held: LocalInstance, claim: InstanceClaim) -> list[str]:
+        """Return the live nodes that must have a new holder's record before that holder hears of its success.
+
+        Its server may then stop the earlier holders at once, and their nodes would take that for the instance's end.
+        """
+        others, named = self._find_other_records(held.key), claim.holder_ids - {merge.UNNAMED_HOLDER}
+        if claim.is_draining or any(not named.isdisjoint(one.stamps) for one in others):  # a move has its own overlap
+            return []
+        return [one.record.origin.node_id for one in others if one.is_attended and not one.is_draining]
+
     def _add_instance(self, key: str, instance: discovery_pb2.Instance) -> LocalInstance:
         if len(self.instances) >= MAX_INSTANCES:
             raise LimitError(f"{MAX_INSTANCES:,} instances are registered at this node; register at another one")

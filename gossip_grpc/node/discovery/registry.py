@@ -83,6 +83,10 @@ class Registry:
         """Whether a claim is that of a registration which has ended permanently."""
         return self._state.was_deregistered(claim)
 
+    def list_nodes_to_inform(self, held: LocalInstance, claim: InstanceClaim) -> list[str]:
+        """Return the nodes that must have a new holder's record before that holder hears of its success."""
+        return self._state.list_nodes_to_inform(held, claim)
+
     # Inputs
 
     def restore_instances(self) -> None:

@@ -13,10 +13,11 @@ from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import fences, instances, merge, registrations
+from gossip_grpc.node.server.copies.requests import CopyRequests
 from tests.core.crdt.test_leases import A, B, C, lease, store_of
 from tests.support.callers import Caller
 from tests.support.nodes import agree, blocking_cluster, cluster, config, read_into, servicers, until, wait_until
-from tests.support.timing import shorten
+from tests.support.timing import CALL_TIMEOUT, shorten
 
 REMOTE = "192.0.2.7"
 
@@ -85,6 +86,24 @@ async def test_an_instance_drains_when_its_workers_at_all_nodes_do(names):
             assert listed(a, b) == "healthy"
             await serving.aclose()
             await until(lambda: listed(a, b) == "draining")
+
+
+@pytest.mark.parametrize("names", [("old", "new"), ("", "")])
+async def test_an_instance_stays_if_its_old_worker_stops_as_soon_as_a_new_one_has_registered(names, monkeypatch):
+    monkeypatch.setattr("gossip_grpc.node.server.servicers.discovery.NEW_HOLDER_TIMEOUT", CALL_TIMEOUT)
+    async with cluster(2) as (a, b), aclosing(await hold(a, names[0])) as old:
+        await agree(a, b)
+        async with aclosing(await hold(b, names[1])):
+            await old.aclose()
+            assert listed(a, b) == "healthy"
+
+
+async def test_a_new_worker_does_not_depend_on_the_node_of_an_earlier_one(monkeypatch):
+    async with cluster(2) as (a, b), aclosing(await hold(a, "old")):
+        await agree(a, b)
+        monkeypatch.setattr(CopyRequests, "ask_for_copy", lambda *_: asyncio.Future())
+        async with asyncio.timeout(CALL_TIMEOUT), aclosing(await hold(b, "new")):
+            assert listed(b) == "healthy"
 
 
 async def test_the_leftover_of_a_move_neither_masks_a_drain_nor_revives_the_instance(monkeypatch):

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 
 from gossip_grpc.core.copies.waits import CopyQuery, CopyWait, Waiting, WantedCopies, list_all_writes
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.core.replica.session import Session
-from gossip_grpc.errors import LimitError, Reason
+from gossip_grpc.errors import LimitError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.server.copies.requests import CopyRequests
@@ -23,7 +23,7 @@ MAX_WAITING_CALLS = 1_000
 class CopyWaits:
     """The waits of one node.
 
-    Its methods raise:
+    `wait` and `hand_over` raise:
         LocalError: too few members have confirmed the writes by the deadline (COPIES_MISSING).
         LimitError: too many calls are waiting.
         NotReadyError: this node is stopping.
@@ -45,6 +45,14 @@ class CopyWaits:
         with self._count_call(client):
             has_disk = self._storage is not None
             return await self._run(CopyWait(self._driver.engine, writes, wanted, deadline, has_disk=has_disk))
+
+    async def send_to_members(self, writes: Session, names: Iterable[str], seconds: float) -> None:
+        """Return once some members have writes of this node in memory, or after some seconds. Never raises."""
+        queries = (CopyQuery(name, writes, on_disk=False, is_handover=False) for name in names)
+        with suppress(TimeoutError, ProtocolError):
+            async with asyncio.timeout(seconds):
+                await self._driver.disk.wait_all_durable()  # peers get a write only after its commit
+                await asyncio.gather(*map(self._requests.ask_for_copy, queries))
 
     async def hand_over(self, deadline: float, client: str) -> list[cluster_pb2.Copy]:
         """Wait until another member holds all data. The caller must begin the leave before it next suspends."""

@@ -41,6 +41,9 @@ DEFAULT_TTL = 30.0
 SESSION_WAIT_TIMEOUT = 0.5
 """Seconds that a renewal or a deregistration waits for its client's earlier writes at other nodes."""
 
+NEW_HOLDER_TIMEOUT = 0.5
+"""Seconds for which a further holder of an instance waits until the nodes of the other holders know of it."""
+
 _T = TypeVar("_T")
 
 
@@ -76,6 +79,9 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             return
         held = self._registry.register(claim, holder)
         try:
+            if names := self._registry.list_nodes_to_inform(held, claim):
+                written = common.decode_session(self._replicated_instance(held)[1] or common_pb2.Session())
+                await self._node.copies.send_to_members(written, names, NEW_HOLDER_TIMEOUT)
             last_sent = None
             while holder in held.claims and not held.is_deregistered:
                 changed = self._registry.next_change(held)
