@@ -3,11 +3,13 @@
 from __future__ import annotations
 
 import asyncio
+import shutil
 import sqlite3
 import threading
 import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
+from pathlib import Path
 from typing import Any, TypeVar
 from unittest.mock import patch
 
@@ -91,6 +93,11 @@ async def wait_for_links(*nodes: Node) -> None:
         return not is_dialing and all(len(one) == 1 and one[0].clock and not one[0].is_closing for one in found)
 
     await until(lambda: all(map(has_final_links, nodes)))
+
+
+def copy_running_directory(source: Path, target: Path) -> None:
+    """Leave out the log's index, which may count a commit that comes after the log's copy."""
+    shutil.copytree(source, target, ignore=shutil.ignore_patterns("*-shm"))
 
 
 def servicers(node: Node) -> Servicers:

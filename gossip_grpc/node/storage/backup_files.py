@@ -82,6 +82,8 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
             f"FILE: {label} is damaged ({error}). Copy the files again, or add --without-log to restore the writes "
             "before the damage"
         ) from error
+    if has_log and files.has_lost_commits(database):  # no error, since a copy can cause this too
+        return f"{label} lacks its last writes: its log is damaged, or was copied before they were made"
     if header[_JOURNAL_MODE_BYTE] != b"\x02" or has_log:
         return ""
     with contextlib.closing(files.connect_to_read(database)) as connection:

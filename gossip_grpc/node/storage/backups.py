@@ -160,6 +160,7 @@ def check_directory(directory: Path, cluster: str, node_id: str) -> None:
     files.check_restore_finished(directory)
     database = directory / files.DATABASE
     if os.access(database, os.R_OK):
+        files.check_last_commits(database, "data_dir")
         files.check_database(database, "data_dir", cluster=cluster, node_id=node_id)
 
 
@@ -265,7 +266,11 @@ def inspect(path: Path) -> DatabaseSummary:
         ConfigError: there is no database, or it cannot be read.
     """
     database = database_of(path)
-    (files.check_database if path.is_dir() else check_backup)(database, "DATA-DIR")
+    if path.is_dir():
+        files.check_last_commits(database, "DATA-DIR")
+        files.check_database(database, "DATA-DIR")
+    else:
+        check_backup(database, "DATA-DIR")
     with contextlib.closing(files.connect_to_read(database)) as connection:
         version = schema.version_of(connection)
     with _open_snapshot(database) as connection:

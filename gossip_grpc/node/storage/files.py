@@ -21,7 +21,7 @@ from gossip_grpc.common.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_moun
 from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError, NotNowError
 from gossip_grpc.node.storage import integrity, schema
-from gossip_grpc.node.storage.log_frames import verify_log
+from gossip_grpc.node.storage.log_frames import lacks_commits, verify_log
 from gossip_grpc.node.storage.schema import Head
 from gossip_grpc.process.runtime.directories import LockDescriptor
 from gossip_grpc.process.runtime.logs import get_logger
@@ -161,6 +161,7 @@ class Directory:
                     schema.create_tables(connection, Head(cluster, node_id, generation))
                     connection.execute("COMMIT")
             verify_log(self.log)
+            check_last_commits(self.database, "data_dir")
             # The node verifies the records while it loads them, which saves reading them twice.
             head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id, records=False)
             _update_layout(self.database)
@@ -350,6 +351,8 @@ def connect_to_read(path: Path) -> sqlite3.Connection:
     # Without a write-ahead log, no node is running. SQLite would then leave a new log behind, unless it is told that
     # the file is immutable.
     mode = "mode=ro" if log.exists() else "immutable=1"
+    if log.exists() and index.exists():  # SQLite would rebuild a killed node's index, which `lacks_commits` needs
+        mode += "&readonly_shm=1"
     # SQLite shares the log's index with other processes through a file. A snapshot of a killed node's volume may lack
     # that file and be read-only. No other process uses it then, so SQLite can keep the index in memory.
     is_exclusive = log.exists() and not index.exists() and not os.access(log.parent, os.W_OK)
@@ -358,6 +361,22 @@ def connect_to_read(path: Path) -> sqlite3.Connection:
     if is_exclusive:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
     return connection
+
+
+def has_lost_commits(database: Path) -> bool:
+    """Whether SQLite would silently leave out commits that were complete. Safe while a node is running."""
+    return lacks_commits(wal_path(database), wal_path(database, "-shm"))
+
+
+def check_last_commits(database: Path, name: str) -> None:
+    """Raise ConfigError if a node's own database `has_lost_commits`, or its log cannot be read."""
+    try:
+        is_damaged = has_lost_commits(database)
+    except OSError as error:
+        raise NotNowError(f"{name}: {describe_path_error(wal_path(database), error)}") from error
+    if is_damaged:
+        problem = "its log has lost acknowledged writes; `gossip-grpc restore` can copy the earlier ones from it"
+        raise unreadable_error(name, database, problem)
 
 
 def check_database(

@@ -3,17 +3,22 @@
 SQLite takes the first frame with a wrong checksum for the end of the log, and silently drops all later commits. That is
 right for a commit that a crash has cut short. But a node begins a commit only when the last one is on disk, so an
 intact frame of a later commit proves that acknowledged writes would be lost.
+
+The last commit has no successor. Its proof is in the log's index (https://sqlite.org/walformat.html), where SQLite
+counts the frames only after it has synced them. After a power failure, that count may be too low, but never too high.
 """
 
 from __future__ import annotations
 
 import struct
 from collections.abc import Iterator
+from itertools import islice
 from pathlib import Path
 from typing import IO
 
 _HEADER = struct.Struct(">4x4xI4x8s2I")  # the page size, the salt and the checksum
 _FRAME_HEADER = struct.Struct(">4xI8s2I")  # nonzero if the frame ends a commit, the salt and the checksum
+_INDEX_HEADER = struct.Struct("=16xI12x8s8x")  # the number of committed frames, and the salt of their log
 _PAGE_SIZES = [1 << bits for bits in range(9, 17)]
 
 
@@ -34,6 +39,32 @@ def verify_log(log: Path) -> None:
                 raise ValueError(f"a commit in {log.name} has a wrong checksum")
             has_ended |= not is_intact
             has_dropped_commit = has_ended and ends_commit
+
+
+def lacks_commits(log: Path, index: Path) -> bool:
+    """Whether a log has fewer intact frames than its index has counted. Safe while a node is running."""
+    count, salt = _read_index(index)
+    if not (count and log.is_file()):
+        return False
+    with log.open("rb") as file:
+        header = file.read(_HEADER.size).ljust(_HEADER.size, b"\0")
+        page_bytes, log_salt, *_ = _HEADER.unpack(header)
+        if any(header) and log_salt != salt:  # the index is from before a checkpoint
+            return False
+        frames = islice(_read_frames(file, header), count) if page_bytes in _PAGE_SIZES else ()
+        intact = sum(is_intact for is_intact, _ in frames)
+    return intact < count and _read_index(index)[1] == salt  # a running node may have begun the log again
+
+
+def _read_index(index: Path) -> tuple[int, bytes]:
+    """Return the fields of an index's header. It has two copies, and counts no frames unless they agree."""
+    if index.is_file():
+        with index.open("rb") as file:
+            first, second = file.read(_INDEX_HEADER.size), file.read(_INDEX_HEADER.size)
+        if first == second and first:
+            count, salt = _INDEX_HEADER.unpack(first)
+            return count, salt
+    return 0, b""
 
 
 def _read_frames(file: IO[bytes], header: bytes) -> Iterator[tuple[bool, bool]]:

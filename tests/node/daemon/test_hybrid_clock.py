@@ -15,7 +15,7 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node
-from tests.support.nodes import cluster, config, until
+from tests.support.nodes import cluster, config, copy_running_directory, until
 from tests.support.processes import NodeProcess
 
 pytestmark = pytest.mark.long
@@ -91,7 +91,7 @@ async def test_after_a_crash_an_instance_wins_over_versions_that_only_peers_have
     """A stalled disk stores nothing, while changes of instances still reach the peers."""
     async with Node(config(data_dir=str(tmp_path / "data"), clock=clock)) as node:
         await node.kv.put("saved", "1", durability="disk")
-        await asyncio.to_thread(shutil.copytree, tmp_path / "data", tmp_path / "crashed")
+        await asyncio.to_thread(copy_running_directory, tmp_path / "data", tmp_path / "crashed")
         for _ in range(5):
             await node.renew("web", 1, ttl=3600)
             await node.deregister("web", 1)

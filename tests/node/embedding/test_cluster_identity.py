@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import shutil
 from contextlib import AsyncExitStack
 from pathlib import Path
 
@@ -12,7 +11,7 @@ import pytest
 from gossip_grpc import Node, UnavailableError
 from gossip_grpc.core.node.identity import SENIORITY_MARGIN
 from gossip_grpc.node.storage import backups
-from tests.support.nodes import agree, config, until
+from tests.support.nodes import agree, config, copy_running_directory, until
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE, NodeProcess
 
@@ -27,7 +26,7 @@ async def test_a_clone_of_a_running_node_stops_before_it_accepts_a_write(tmp_pat
         await original.wait_ready()
         await original.counter.add("jobs")
         await agree(original, b)
-        shutil.copytree(tmp_path / "a", tmp_path / "clone")
+        copy_running_directory(tmp_path / "a", tmp_path / "clone")
         async with Node(config("a", b, data_dir=str(tmp_path / "clone"))) as clone, asyncio.timeout(DEADLINE):
             with pytest.raises(UnavailableError, match=f"another node runs as a, at {original.peer_address}"):
                 await clone.wait_ready()
@@ -98,7 +97,7 @@ async def test_a_copy_of_a_single_node_cluster_stops_beside_its_original(tmp_pat
             await save_backup(original, tmp_path / "backup")
             backups.restore(tmp_path / "backup", tmp_path / "copy")
         else:
-            shutil.copytree(tmp_path / "a", tmp_path / "copy")
+            copy_running_directory(tmp_path / "a", tmp_path / "copy")
         async with Node(config("a", data_dir=str(tmp_path / "copy"))) as copy:
             assert copy.engine.store.origin != original.engine.store.origin
             await until(lambda: copy.failure)

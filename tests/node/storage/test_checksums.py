@@ -15,6 +15,7 @@ from gossip_grpc.client import Item
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import backups, files, integrity, log_frames
 from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
+from gossip_grpc.node.storage.confirmations import write_confirmations
 from gossip_grpc.node.storage.journal import Journal, JournalError, Row, Selection
 from gossip_grpc.node.storage.writer import Storage
 from tests.support.nodes import config
@@ -116,6 +117,60 @@ async def test_a_commit_that_a_crash_has_cut_short_is_no_damage(stored):
     for torn in (content[:-700], content[:-1_500] + bytes(300) + content[-1_200:], bytes(4_096), b""):
         log.write_bytes(torn)
         log_frames.verify_log(log)
+
+
+@pytest.fixture
+def killed(tmp_path):
+    """A killed node's directory, with the log and its index as they were before and after the last commit."""
+    directory = files.Directory(tmp_path / "running")
+    directory.lock()
+    with closing(directory.open("default", "a", 1)) as connection:
+        states = []
+        for text in ("earlier", "last"):
+            connection.execute("BEGIN")
+            write_confirmations(connection, text)
+            connection.execute("COMMIT")
+            states.append((directory.log.read_bytes(), files.wal_path(directory.database, "-shm").read_bytes()))
+        shutil.copytree(directory.path, tmp_path / "killed")
+    directory.unlock()
+
+    def arrange(log, index):
+        files.wal_path(tmp_path / "killed" / files.DATABASE).write_bytes(log)
+        files.wal_path(tmp_path / "killed" / files.DATABASE, "-shm").write_bytes(index)
+        return tmp_path / "killed"
+
+    return arrange, *states
+
+
+async def test_damage_to_the_last_commit_of_a_log_is_reported(killed):
+    arrange, (earlier, _), (log, index) = killed
+    flips = [earlier + last for last in flipped(log[len(earlier) :], 20)]
+    for damaged in (*flips, earlier, log[:-700], log[:-700] + bytes(700), bytes(len(log)), b""):
+        with pytest.raises(ConfigError, match="has lost acknowledged writes"):
+            await load(arrange(damaged, index))
+    assert (await load(arrange(log, index)))[3] == "last"
+
+
+async def test_reading_a_directory_neither_overlooks_nor_hides_a_lost_commit(killed, tmp_path):
+    arrange, (earlier, _), (_, index) = killed
+    directory, warnings = arrange(earlier, index), []
+    backups.restore(directory / files.DATABASE, tmp_path / "new", warn=warnings.append)
+    assert "lacks its last writes" in warnings[0]
+    assert (await load(tmp_path / "new"))[3] == "earlier"
+    with pytest.raises(ConfigError, match="has lost acknowledged writes"):
+        backups.check_directory(directory, "default", "a")
+    with pytest.raises(ConfigError, match="has lost acknowledged writes"):
+        backups.inspect(directory)
+
+
+async def test_a_node_starts_after_a_torn_commit_with_any_index_that_a_crash_can_leave(killed):
+    arrange, (_, earlier), (log, later) = killed
+    of_another_log = later.replace(log[16:24], bytes(8))
+    database = arrange(log, later) / files.DATABASE
+    content = database.read_bytes()
+    for index in (earlier, later[:48] + earlier[48:], of_another_log, bytes(len(later)), later[:3], b""):
+        database.write_bytes(content)
+        assert (await load(arrange(log[:-700], index)))[3] == "earlier"
 
 
 ROLLBACK = """
