@@ -21,10 +21,12 @@ const (
 	// The shares of the TTL for which a hold is valid despite clocks that drift, and after which it is renewed.
 	trustedShare, renewalShare = 0.99, 1.0 / 3
 
+	defaultLockTTL    = 15 * time.Second
 	lockRetryDelay    = 100 * time.Millisecond
 	minRenewalTimeout = 50 * time.Millisecond
 	maxLockPoll       = 10 * time.Second
 	maxHoldSleep      = 250 * time.Millisecond // timers stand still while the machine is suspended
+	maxWithdrawalWait = time.Second            // for the release after a failed Lock, because the process may be about to exit
 	unlimitedWait     = 100 * 365 * 24 * time.Hour
 )
 
@@ -57,6 +59,7 @@ type Hold struct {
 	renewal context.Context // ends with the hold, and not with the caller's context
 	stop    context.CancelFunc
 	release func()
+	mayHold bool // whether a request of Lock may have been granted
 
 	mu         sync.Mutex
 	sentAt     time.Time // of the last request that has succeeded
@@ -81,11 +84,14 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	request := &gossipv1.LockServiceLockRequest{Name: name, Holder: rand.Text(), Ttl: given.ttl, Value: given.value}
 	h := &Hold{client: c}
 	if err := h.acquire(ctx, request, time.Now().Add(wait)); err != nil {
+		if h.mayHold {
+			c.withdrawLock(ctx, request)
+		}
 		return nil, err
 	}
 	h.ctx, h.cancel = context.WithCancelCause(ctx)
 	h.renewal, h.stop = context.WithCancel(context.WithoutCancel(ctx))
-	h.release = sync.OnceFunc(h.unlock)
+	h.release = sync.OnceFunc(func() { c.unlock(ctx, request, h.Token()) })
 	go h.renew()
 	go h.awaitLoss()
 	return h, nil
@@ -97,6 +103,7 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 		call, cancel := context.WithTimeout(ctx, callTimeout)
 		response, err := h.client.Locks.Lock(call, request)
 		cancel()
+		h.mayHold = h.mayHold || err == nil || MayHaveTakenEffect(err)
 		if err == nil {
 			if h.granted, h.sentAt = response.Hold, sentAt; h.timeLeft() > h.share(renewalShare) {
 				return nil
@@ -145,8 +152,8 @@ type holdContext struct {
 func (c holdContext) Done() <-chan struct{} { c.hold.check(); return c.Context.Done() }
 func (c holdContext) Err() error            { c.hold.check(); return c.Context.Err() }
 
-// Release gives the lock up. It returns an error only if the hold was lost before. If no node hears of the release, the
-// lock is free after its TTL.
+// Release gives the lock up. It returns an error only if the hold was lost before. If no node confirms the release, the
+// client keeps trying until the TTL ends.
 func (h *Hold) Release() error {
 	h.check()
 	h.mu.Lock()
@@ -159,11 +166,32 @@ func (h *Hold) Release() error {
 	return loss
 }
 
-func (h *Hold) unlock() {
-	ctx, cancel := context.WithTimeout(context.WithoutCancel(h.renewal), min(h.share(1), callTimeout))
-	defer cancel()
-	if _, err := h.client.Locks.Unlock(ctx, &gossipv1.LockServiceUnlockRequest{Name: h.granted.Name, Token: h.Token()}); err != nil {
-		h.client.config.Logger.Warn("gossip: a lock stays held until its TTL ends", "name", h.granted.Name, "error", err)
+// withdrawLock releases what a failed Lock may have been granted.
+func (c *Client) withdrawLock(ctx context.Context, acquired *gossipv1.LockServiceLockRequest) {
+	waiting, stopWaiting := context.WithCancel(context.Background())
+	go func() {
+		defer stopWaiting()
+		c.unlock(ctx, acquired, 0)
+	}()
+	sleep(waiting, maxWithdrawalWait)
+}
+
+// unlock returns after its first attempt, even if ctx has ended. It repeats a failed one for as long as the hold could last.
+func (c *Client) unlock(ctx context.Context, acquired *gossipv1.LockServiceLockRequest, token uint64) {
+	ttl := cmp.Or(acquired.Ttl.AsDuration(), defaultLockTTL)
+	attempt := func() error {
+		call, cancel := context.WithTimeout(context.WithoutCancel(ctx), min(ttl, callTimeout))
+		defer cancel()
+		_, err := c.Locks.Unlock(call, &gossipv1.LockServiceUnlockRequest{Name: acquired.Name, Token: token, Holder: acquired.Holder})
+		return err
+	}
+	if err := attempt(); err != nil {
+		c.config.Logger.Warn("gossip: a lock may stay held until its TTL ends", "name", acquired.Name, "error", err)
+		go func() {
+			for giveUpAt := time.Now().Add(ttl); err != nil && isOutage(err) && time.Now().Before(giveUpAt) && sleep(c.ctx, lockRetryDelay); {
+				err = attempt()
+			}
+		}()
 	}
 }
 

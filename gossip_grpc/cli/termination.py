@@ -24,3 +24,17 @@ def on_termination(clean_up: Callable[[], object]) -> Iterator[None]:
         for number in (*TERMINATE_SIGNALS, *HANGUP_SIGNALS):
             handle_signal(stack, number, terminate)
         yield
+
+
+@contextmanager
+def unwind_on_termination() -> Iterator[None]:
+    """Let SIGTERM or SIGHUP end the block with an exception, as Ctrl-C does. The process then dies of that signal."""
+    with ExitStack() as deaths, ExitStack() as handlers:
+
+        def unwind(number: int) -> None:
+            deaths.callback(signal.raise_signal, number)
+            raise SystemExit(128 + number)
+
+        for number in (*TERMINATE_SIGNALS, *HANGUP_SIGNALS):
+            handle_signal(handlers, number, unwind)
+        yield

@@ -67,6 +67,7 @@ class HoldState:
         self._wait = inf if wait is None else checked.check_seconds("wait", wait)
         self._timeout = timeout
         self._process = current_process()
+        self._may_hold = False  # a request may have been granted, and no release has been confirmed
 
     @property
     def is_inherited(self) -> bool:
@@ -93,11 +94,13 @@ class HoldState:
                 yield RETRY_DELAY
 
     def _try_acquire(self, give_up_at: float) -> Steps:
-        sent_at = seconds_since_boot()
+        sent_at, was_in_doubt = seconds_since_boot(), self._may_hold
+        self._may_hold = True  # a cancellation ends these steps without an error
         try:
             held: LockInfo = yield locks.acquire_lock(self._request, self._timeout)
-        except LockHeldError as error:
-            if (left := give_up_at - seconds_since_boot()) <= 0:
+        except GossipError as error:
+            self._may_hold = was_in_doubt or error.may_have_taken_effect
+            if not isinstance(error, LockHeldError) or (left := give_up_at - seconds_since_boot()) <= 0:
                 raise
             token, asked_at = int(error.metadata["token"]), seconds_since_boot()
             seen = yield locks.wait_for_change(self.name, token, min(left, MAX_POLL_SECONDS), self._timeout)
@@ -128,14 +131,32 @@ class HoldState:
                 if self.seconds_left:  # a loss is final, because the holder may have seen it
                     self.deadline, self.problem = sent_at + TRUSTED_SHARE * self.ttl, None
 
+    @property
+    def needs_release(self) -> bool:
+        """Whether the site may have a hold that this process should end."""
+        return self._may_hold and not self.is_inherited
+
     def release(self) -> Steps:
-        """End the hold. If no node hears of that, the lock is free after its TTL, so a failure is only logged."""
-        if self.token and not (self.is_released or self.is_inherited):
-            self.is_released = True
-            try:
-                yield locks.release_lock(self.name, self.token, timeout=min(self._timeout, self.ttl))
-            except GossipError as error:
-                log_visibly(logging.WARNING, "the lock %r stays held until its TTL ends: %s", self.name, error)
+        """Try once to end the hold. The lock is free after its TTL anyway, so a failure is only logged."""
+        if error := (yield from self._try_release()):
+            log_visibly(logging.WARNING, "the lock %r may stay held until its TTL ends: %s", self.name, error)
+
+    def keep_releasing(self) -> Steps:
+        """Repeat a release that has failed, for as long as the hold could last."""
+        give_up_at = seconds_since_boot() + self.ttl
+        while self.needs_release and seconds_since_boot() < give_up_at:
+            yield RETRY_DELAY
+            yield from self._try_release()
+
+    def _try_release(self) -> Generator[ClientCall[Any], Any, GossipError | None]:
+        holder, timeout = self._request.holder, min(self._timeout, self.ttl)
+        try:
+            yield locks.release_lock(self.name, self.token, holder=holder, timeout=timeout)
+        except GossipError as error:
+            self._may_hold &= is_transient(error)
+            return error
+        self._may_hold = False
+        return None
 
     def explain_loss(self) -> LockLostError:
         """Return the error for a hold that has ended while its holder was working."""

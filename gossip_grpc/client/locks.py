@@ -20,6 +20,12 @@ from gossip_grpc.errors import GossipError
 MAX_SLEEP = 0.25
 """Seconds after which a wait reads the clock again, because timers stand still while the machine is suspended."""
 
+MAX_WITHDRAWAL_WAIT = 1.0
+"""Seconds for which an acquisition that has failed waits for its release, because the process may be about to exit."""
+
+_releases: set[asyncio.Task[None]] = set()
+"""The event loop refers to its tasks only weakly."""
+
 
 class _BaseHold:
     def __init__(self, state: HoldState) -> None:
@@ -53,8 +59,14 @@ class Hold(_BaseHold):
         super().__init__(state)
         self._client = client
         self._is_over = threading.Event()
-        _run_steps(client, state.acquire(), time.sleep)
-        threading.Thread(target=self._renew, name="gossip-lock", daemon=True).start()
+        try:
+            _run_steps(client, state.acquire(), time.sleep)
+            _start_thread(self._renew)
+        except BaseException:
+            state.is_released = True
+            if state.needs_release:
+                _start_thread(self.release).join(MAX_WITHDRAWAL_WAIT)
+            raise
 
     def _renew(self) -> None:
         _run_steps(self._client, self._state.renew(), lambda seconds: self._is_over.wait(min(seconds, MAX_SLEEP)))
@@ -68,9 +80,16 @@ class Hold(_BaseHold):
         return not self.is_held
 
     def release(self) -> None:
-        """Give the lock up. A second call does nothing."""
-        _run_steps(self._client, self._state.release(), time.sleep)
+        """Give the lock up. If no node confirms that, a thread keeps trying."""
+        state = self._state
+        state.is_released = True
         self._is_over.set()
+        try:
+            if state.needs_release:
+                _run_steps(self._client, state.release(), time.sleep)
+        finally:
+            if state.needs_release:
+                _start_thread(lambda: _run_steps(self._client, state.keep_releasing(), time.sleep))
 
     def __enter__(self) -> Self:
         return self
@@ -92,9 +111,13 @@ class AsyncHold(_BaseHold):
         self._has_cancelled = False
 
     async def __aenter__(self) -> Self:
-        if self.token:
+        if self.token or self._state.is_released:
             raise RuntimeError("a hold can be entered only once; call `lock` again")
-        await _run_steps_async(self._client, self._state.acquire())
+        try:
+            await _run_steps_async(self._client, self._state.acquire())
+        except (Exception, asyncio.CancelledError):
+            await self._release(MAX_WITHDRAWAL_WAIT)
+            raise
         self._block = asyncio.current_task()
         renewals = asyncio.create_task(_run_steps_async(self._client, self._state.renew()))
         self._tasks = [renewals, asyncio.create_task(self._cancel_at_loss(renewals))]
@@ -110,9 +133,30 @@ class AsyncHold(_BaseHold):
         for task in self._tasks:
             task.cancel()
         is_own_cancel = self._has_cancelled and self._block is not None and self._block.uncancel() == 0
-        await _run_steps_async(self._client, self._state.release())
+        await self._release(None)
         if is_lost and (kind is None or (is_own_cancel and kind is asyncio.CancelledError)):
             raise self._state.explain_loss()
+
+    async def _release(self, max_wait: float | None) -> None:
+        """Wait for the first attempt. A task makes the attempts, because the caller may be cancelled again."""
+        first_attempt = asyncio.get_running_loop().create_future()
+
+        async def release() -> None:
+            await _run_steps_async(self._client, self._state.release())
+            first_attempt.set_result(None)
+            await _run_steps_async(self._client, self._state.keep_releasing())
+
+        self._state.is_released = True
+        if self._state.needs_release:
+            _releases.add(task := asyncio.create_task(release()))
+            task.add_done_callback(_releases.discard)
+            await asyncio.wait([first_attempt, task], timeout=max_wait, return_when=asyncio.FIRST_COMPLETED)
+
+
+def _start_thread(work: Callable[[], None]) -> threading.Thread:
+    thread = threading.Thread(target=work, name="gossip-lock", daemon=True)
+    thread.start()
+    return thread
 
 
 def _run_steps(client: CallRunner, steps: Steps, sleep: Callable[[float], object]) -> None:

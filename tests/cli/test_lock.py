@@ -1,15 +1,18 @@
 """`gossip-grpc lock` and `locks`, with real commands."""
 
+import asyncio
 import json
 import os
 import select
 import shlex
+import signal
 import subprocess
 import sys
 
 import pytest
 
 from gossip_grpc import testing
+from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
 from tests.support.nodes import blocking_cluster, wait_until
 from tests.support.processes import DEADLINE
 
@@ -50,6 +53,24 @@ def test_a_taken_lock_gives_7_and_names_its_holder(nodes):
 def test_a_missing_command_frees_the_lock(nodes):
     code, _, errors = run(nodes[0], "lock", "job", "--", "no-such-command")
     assert (code, "cannot be run" in errors, nodes[0].get_lock("job")) == (2, True, None)
+
+
+@pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, -signal.SIGTERM)])
+def test_a_signal_that_comes_before_the_grant_arrives_frees_the_lock(nodes, monkeypatch, number, code):
+    decide = ConditionalWrites.decide
+
+    async def withhold_grant(self, request, context):
+        response = await decide(self, request, context)
+        if request.HasField("lock") and context is not None:
+            await asyncio.Event().wait()
+        return response
+
+    monkeypatch.setattr(ConditionalWrites, "decide", withhold_grant)
+    with start(nodes[0], "lock", "job", "--ttl", "60s", "--", "echo", "ran") as process:
+        wait_until(lambda: nodes[0].get_lock("job"))
+        process.send_signal(number)
+        assert (process.communicate(timeout=DEADLINE)[0], process.returncode) == ("", code)
+    nodes[0].lock("job", wait=20).release()
 
 
 IN_OWN_GROUP = (sys.executable, "-c", "import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])")

@@ -23,7 +23,7 @@ the program adds no retries. The responses are:
     fenced GATE KEY VALUE                                               leader NAME -> [TOKEN VALUE]
     read local|linearizable KEY... -> KEY=[VALUE]...                    confirm KEY -> [VALUE]
     rename GATE KEY NEW_KEY -> read, written                            claim KEY VALUE -> VALUE
-    linger GATE KEY TTL|- -> read, written
+    linger GATE KEY TTL|- -> read, written                              abandon GATE NAME -> cancelled
 
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
 The word `''` is an empty text.
@@ -33,7 +33,8 @@ for a copy. With a receipt, it reads the key before that wait.
 
 `hold`, `rename` and `linger` are streams that await `proceed GATE`: before the release, between a read and its
 transaction, and in the first call of an update's function. `fenced` writes under that hold. `confirm` is a linearizable
-`get`. `claim` creates a key with a TTL, and then adds `!` on the condition of the returned entry.
+`get`. `claim` creates a key with a TTL, and then adds `!` on the condition of the returned entry. `abandon` cancels
+its acquisition at `proceed GATE`.
 """
 
 import asyncio

@@ -12,7 +12,8 @@ from collections import Counter
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.client.operations.locks import release_lock
+from gossip_grpc.client.operations.locks import release_lock, wait_for_change
+from gossip_grpc.core.conditional_call import unknown_outcome_error
 from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
 from tests.stock_clients.contract_programs import LANGUAGES, build_program
@@ -186,6 +187,69 @@ async def test_the_deadline_counts_from_the_request_and_not_from_its_response(no
         granted, renewed = decided_at[hold.program.name]
         assert renewed - granted < ttl / 3 + SIGNAL_DELAY, hold
         assert abs(lost.arrived_at - renewed - ttl) < SIGNAL_DELAY, hold
+
+
+@pytest.fixture
+def unanswered_grants(monkeypatch):
+    """The names of the locks that were granted, and whose responses never arrive."""
+    names, decide = set(), ConditionalWrites.decide
+
+    async def withhold_grant(self, request, context):
+        response = await decide(self, request, context)
+        if request.HasField("lock"):
+            names.add(request.lock.name)
+            await asyncio.Event().wait()
+        return response
+
+    monkeypatch.setattr(ConditionalWrites, "decide", withhold_grant)
+    return names
+
+
+async def expect_no_locks(node):
+    """Waits for much less than the longest TTL."""
+    async with asyncio.timeout(20):
+        for hold in await node.locks():
+            await node.run(wait_for_change(hold.name, hold.token, 60, DEADLINE))
+    assert await node.locks() == []
+
+
+async def test_a_cancelled_acquisition_leaves_the_lock_free(node, connect, unanswered_grants):
+    tasks = [Task(program, "abandon", program) for program in await connect(node.client_address)]
+    await until(lambda: len(unanswered_grants) == len(tasks))
+    await asyncio.gather(*(task.finish("cancelled") for task in tasks))
+    await expect_no_locks(node)
+
+
+async def test_an_acquisition_that_times_out_leaves_the_lock_free(node, connect, unanswered_grants):
+    tasks = [request_lock(program, ttl=60, wait=0) for program in await connect(node.client_address)]
+    await until(lambda: all(task.responses for task in tasks))
+    assert ({task.responses[0].kind for task in tasks}, len(unanswered_grants)) == ({"error"}, len(tasks))
+    await expect_no_locks(node)
+
+
+async def test_a_cancelled_acquisition_returns_soon_although_its_node_hangs(start_node, connect):
+    node = await start_node("a")
+    programs = await connect(node.client_address)
+    node.process.send_signal(signal.SIGSTOP)
+    tasks = [Task(program, "abandon", program) for program in programs]
+    await asyncio.sleep(1)
+    async with asyncio.timeout(5):
+        await asyncio.gather(*(task.finish("cancelled") for task in tasks))
+
+
+async def test_a_release_that_has_failed_is_repeated(node, connect, monkeypatch):
+    decide, failed = ConditionalWrites.decide, set()
+
+    async def fail_first_release(self, request, context):
+        if request.HasField("unlock") and request.unlock.name not in failed:
+            failed.add(request.unlock.name)
+            raise unknown_outcome_error("the deciding member has failed")
+        return await decide(self, request, context)
+
+    monkeypatch.setattr(ConditionalWrites, "decide", fail_first_release)
+    for hold in await acquire_each(await connect(node.client_address), ttl=60):
+        await hold.finish("released")
+    await expect_no_locks(node)
 
 
 async def test_a_hold_that_an_admin_has_ended_is_lost_at_its_next_renewal(node, connect):

@@ -20,6 +20,8 @@ const MIN_RENEWAL_TIMEOUT = 50;
 const MAX_POLL = 10_000;
 /** The milliseconds after which a wait reads the clock again, because timers stand still while the machine is suspended. */
 const MAX_SLEEP = 250;
+/** The milliseconds for which a failed acquisition waits for its release, because the process may be about to exit. */
+const MAX_WITHDRAWAL_WAIT = 1_000;
 
 export interface LockOptions {
   /** The milliseconds for which the lock outlives a crash of this process: 1,000 to 60,000. Default: 15,000. */
@@ -55,6 +57,34 @@ function startStopwatch(): () => number {
   return () => Math.max(performance.now() - monotonic, Date.now() - wall);
 }
 
+/** One attempt to hold a lock. */
+interface Claim {
+  readonly name: string;
+  readonly holder: string;
+  readonly ttl: number;
+  /** Whether a request may have been granted. */
+  mayHold: boolean;
+}
+
+/** Resolves after its first attempt. It repeats a failed one for as long as the hold could last. */
+async function unlock(connection: Connection, { name, holder, ttl }: Claim, token: number): Promise<void> {
+  const request = { name, holder, token: BigInt(token) };
+  const timeout = Math.min(connection.settings.timeout, ttl);
+  const attempt = () => call(connection, LockService.method.unlock, request, { timeout });
+  const giveUpAt = performance.now() + ttl;
+
+  async function repeat(error: unknown): Promise<void> {
+    if (!isOutage(connection, error) || performance.now() >= giveUpAt) return;
+    await pause(RETRY_DELAY, connection.closed);
+    attempt().catch(repeat);
+  }
+
+  await attempt().catch((error) => {
+    connection.settings.warn(`the lock ${name} may stay held until its TTL ends: ${error.message}`);
+    void repeat(error);
+  });
+}
+
 class RenewedHold implements Hold {
   readonly name: string;
   readonly token: number;
@@ -87,16 +117,11 @@ class RenewedHold implements Hold {
     return this.#check() > 0;
   }
 
-  /** Ends the hold, and returns the error of an earlier loss. If no node hears of it, the lock is free after its TTL. */
-  async release(): Promise<GossipError | undefined> {
+  /** Ends the hold, and returns the error of an earlier loss. */
+  async release(claim: Claim): Promise<GossipError | undefined> {
     const loss = this.isHeld ? undefined : this.#ended.signal.reason;
     this.#ended.abort();
-    const { settings } = this.#connection;
-    const request = { name: this.name, token: BigInt(this.token) };
-    const timeout = Math.min(settings.timeout, this.#ttl);
-    await call(this.#connection, LockService.method.unlock, request, { timeout }).catch((error) =>
-      settings.warn(`the lock ${this.name} stays held until its TTL ends: ${error.message}`),
-    );
+    await unlock(this.#connection, claim, this.token);
     return loss;
   }
 
@@ -151,29 +176,43 @@ export async function runLocked<T>(
 ): Promise<T> {
   if (typeof work !== "function") throw new TypeError("the work must be a function: lock(name, work, options)");
   checkOptionNames(options, LOCK_OPTIONS);
-  const hold = await acquire(connection, name, options);
+  if (typeof options !== "object") throw new TypeError(`the options must be an object, such as { ttl: ${options} }`);
+  const { ttl = 15_000 } = options;
+  const claim = { name, holder: randomUUID(), ttl, mayHold: false };
+  const hold = await acquire(connection, claim, options).catch(async (error) => {
+    if (claim.mayHold) await withdraw(connection, claim);
+    throw error;
+  });
   let result: T;
   try {
     result = await work(hold);
   } catch (error) {
-    const loss = await hold.release();
+    const loss = await hold.release(claim);
     throw loss && (error as Error | undefined)?.cause === loss ? loss : error; // Node.js wraps a signal's reason
   }
-  const loss = await hold.release();
+  const loss = await hold.release(claim);
   if (loss) throw loss;
   return result;
 }
 
-async function acquire(connection: Connection, name: string, options: LockOptions): Promise<RenewedHold> {
-  if (typeof options !== "object") throw new TypeError(`the options must be an object, such as { ttl: ${options} }`);
-  const { ttl = 15_000, value, wait = Infinity, signal } = options;
+/** Releases what a failed acquisition may have been granted. */
+async function withdraw(connection: Connection, claim: Claim): Promise<void> {
+  const attempted = new AbortController();
+  void unlock(connection, claim, 0).then(() => attempted.abort());
+  await pause(MAX_WITHDRAWAL_WAIT, attempted.signal);
+}
+
+async function acquire(connection: Connection, claim: Claim, options: LockOptions): Promise<RenewedHold> {
+  const { name, holder, ttl } = claim;
+  const { value, wait = Infinity, signal } = options;
   if (!(ttl >= 1_000 && ttl <= 60_000)) throw new RangeError(`ttl is ${ttl} ms; give 1,000 to 60,000`);
   if (!(wait >= 0)) throw new RangeError(`wait is ${wait} ms; give at least 0, or omit it to wait without a limit`);
-  const request = { name, holder: randomUUID(), ttl: durationFromMs(Math.ceil(ttl)), value };
+  const request = { name, holder, ttl: durationFromMs(Math.ceil(ttl)), value };
   const giveUpAt = performance.now() + wait;
   let wasHeld = false;
 
   async function awaitRelease(error: unknown, age: () => number): Promise<undefined> {
+    claim.mayHold ||= error instanceof GossipError ? error.mayHaveTakenEffect : Boolean(signal?.aborted);
     const left = giveUpAt - performance.now();
     if (!(error instanceof GossipError) || error.reason !== "LOCK_HELD" || left <= 0) throw error;
     const token = Number(error.metadata.token);
@@ -191,6 +230,7 @@ async function acquire(connection: Connection, name: string, options: LockOption
         (error) => awaitRelease(error, age),
       );
       if (!granted) continue;
+      claim.mayHold = true;
       // A slow grant is repeated, which renews it.
       if (age() < (TRUSTED_SHARE - RENEWAL_SHARE) * ttl) return new RenewedHold(connection, granted, age, signal);
       if (performance.now() >= giveUpAt + connection.settings.timeout)

@@ -14,10 +14,10 @@ def acquire_lock(request: lock_pb2.LockServiceLockRequest, timeout: float) -> Cl
     return unary_call(lambda stubs: stubs.lock.Lock, request, lambda found: _read_hold(found.hold), timeout=timeout)
 
 
-def release_lock(name: str, token: int, *, timeout: float | None = None) -> ClientCall[bool]:
-    """End the hold with this token, and return whether it had not ended yet."""
+def release_lock(name: str, token: int, *, holder: str = "", timeout: float | None = None) -> ClientCall[bool]:
+    """End the hold with this token or holder, and return whether it had not ended yet."""
     request = lock_pb2.LockServiceUnlockRequest(
-        name=checked.check_text("name", name), token=checked.check_integer("token", token, 64)
+        name=checked.check_text("name", name), token=checked.check_integer("token", token, 64), holder=holder
     )
     return unary_call(lambda stubs: stubs.lock.Unlock, request, lambda found: found.released, timeout=timeout)
 

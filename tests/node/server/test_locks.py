@@ -138,6 +138,23 @@ def test_a_thread_keeps_its_hold_beyond_the_ttl_and_loses_it_in_a_partition():
             pass
 
 
+@pytest.mark.parametrize("is_embedded", [True, False], ids=["embedded", "client"])
+async def test_a_task_that_is_cancelled_at_any_moment_and_repeatedly_leaves_the_lock_free(nodes, is_embedded):
+    async def work(client):
+        async with client.lock("job", ttl=60):
+            pass
+
+    async with AsyncClient(nodes[1].client_address) as client:
+        for steps in range(1, 200, 7):
+            task = asyncio.ensure_future(work(nodes[1] if is_embedded else client))
+            for _ in range(steps):
+                await asyncio.sleep(0)
+            while task.cancel():  # noqa: ASYNC110  as a cancel scope of AnyIO does
+                await asyncio.sleep(0)
+            async with nodes[2].lock("job", wait=30):
+                pass
+
+
 async def test_a_cluster_without_voters_rejects_a_lock_at_once():
     async with cluster(2) as (node, _):
         with pytest.raises(GossipError, match="--initial-voters n0,n1"):

@@ -101,6 +101,7 @@ public class Contract {
           throw error;
         }
       case "hold": hold(client, name, arguments, emit); return null;
+      case "abandon": abandon(client, name, arguments.get(1), emit); return null;
       case "holds": return String.valueOf(holds.get(name).isHeld());
       case "fenced": client.apply(new Transaction().hold(holds.get(name)).put(arguments.get(1), arguments.get(2))); return "";
       case "leader": client.watchLock(name, hold -> emit.accept(hold.map(one -> one.getToken() + " " + one.getValue()).orElse("")), fail); return null;
@@ -163,6 +164,20 @@ public class Contract {
       }
     }
     emit.accept("released");
+  }
+
+  static void abandon(GossipClient client, String gate, String name, Consumer<String> emit) throws InterruptedException {
+    gates.put(gate, new Semaphore(0));
+    var acquiring = new Thread(() -> {
+      try (var hold = client.lock(name, LockOptions.DEFAULT.withTtl(Duration.ofMinutes(1)))) {
+        emit.accept("held");
+      } catch (GossipException error) {
+        emit.accept(Thread.interrupted() ? "cancelled" : error.getMessage());
+      }
+    });
+    acquiring.start();
+    gates.get(gate).acquire();
+    acquiring.interrupt();
   }
 
   static void linger(GossipClient client, String gate, String key, String ttl, Consumer<String> emit) {

@@ -1,5 +1,6 @@
 """The contract's program in Python. ../contract_programs.py describes the protocol."""
 
+import asyncio
 import contextlib
 import functools
 import logging
@@ -8,7 +9,7 @@ import threading
 import time
 from queue import SimpleQueue
 
-from gossip_grpc import Client, ConditionFailedError, GossipError, UnavailableError
+from gossip_grpc import AsyncClient, Client, ConditionFailedError, GossipError, UnavailableError
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 # With a session, a client that keeps writing stays with an isolated node, so that it can read its own writes.
@@ -103,6 +104,19 @@ def hold(gate, name, ttl, wait, value):
     yield ["released"]
 
 
+def abandon(gate, name):
+    async def cancel_at_gate():
+        async with AsyncClient.from_env() as other:
+            acquiring = asyncio.ensure_future(other.lock(name, ttl=60).__aenter__())
+            await asyncio.to_thread(gates[gate].get)
+            acquiring.cancel()
+            await asyncio.wait([acquiring])
+            return acquiring.cancelled()
+
+    gates[gate] = SimpleQueue()
+    yield ["cancelled" if asyncio.run(cancel_at_gate()) else "held"]
+
+
 def follow_leader(name):
     return ([found.token, found.value] if found else [] for found in client.watch_lock(name))
 
@@ -174,6 +188,7 @@ def serve(line):
         "sell": sell,
         "gaps": report_gaps,
         "hold": hold,
+        "abandon": abandon,
         "leader": follow_leader,
         "rename": rename,
         "linger": functools.partial(linger, number),

@@ -47,6 +47,11 @@ const verbs: Record<string, Verb> = {
       };
       return client.lock(name, work, { ttl: parseLimit(ttl), wait: parseLimit(wait), value });
     }),
+  async *abandon([gate, name]) {
+    const controller = new AbortController();
+    void openGate(gate).then(() => controller.abort("cancelled"));
+    yield [await client.lock(name, () => "held", { ttl: 60_000, signal: controller.signal }).catch((reason) => reason)];
+  },
   holds: async ([gate]) => [holds.get(gate)!.isHeld],
   fenced: ([gate, key, value], options) => client.apply({ hold: holds.get(gate), put: { [key]: value } }, options).then(none),
   async *leader([name]) {

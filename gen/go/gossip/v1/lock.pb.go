@@ -238,8 +238,10 @@ type LockServiceUnlockRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lock's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// The token of the hold to end. Required, so that a late call cannot end another hold.
-	Token         uint64 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
+	// The token of the hold to end. This or `holder` is required, so that a late call cannot end another hold.
+	Token uint64 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
+	// Ends the hold of this `holder` of Lock, and rejects its calls of Lock that are still on their way.
+	Holder        string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -286,6 +288,13 @@ func (x *LockServiceUnlockRequest) GetToken() uint64 {
 		return x.Token
 	}
 	return 0
+}
+
+func (x *LockServiceUnlockRequest) GetHolder() string {
+	if x != nil {
+		return x.Holder
+	}
+	return ""
 }
 
 // Response of Unlock.
@@ -582,10 +591,11 @@ const file_gossip_v1_lock_proto_rawDesc = "" +
 	"\x05value\x18\x04 \x01(\tR\x05value\x12\x14\n" +
 	"\x05token\x18\x05 \x01(\x04R\x05token\">\n" +
 	"\x17LockServiceLockResponse\x12#\n" +
-	"\x04hold\x18\x01 \x01(\v2\x0f.gossip.v1.HoldR\x04hold\"D\n" +
+	"\x04hold\x18\x01 \x01(\v2\x0f.gossip.v1.HoldR\x04hold\"\\\n" +
 	"\x18LockServiceUnlockRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\"7\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\x12\x16\n" +
+	"\x06holder\x18\x03 \x01(\tR\x06holder\"7\n" +
 	"\x19LockServiceUnlockResponse\x12\x1a\n" +
 	"\breleased\x18\x01 \x01(\bR\breleased\"\x7f\n" +
 	"\x19LockServiceGetLockRequest\x12\x12\n" +

@@ -41,7 +41,8 @@ type LockServiceClient interface {
 	// reason LOCK_HELD, with that hold's `token` in the ErrorInfo metadata. Wait for its end with GetLock. A renewal never
 	// acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Repeat the call after any other error.
 	Lock(ctx context.Context, in *LockServiceLockRequest, opts ...grpc.CallOption) (*LockServiceLockResponse, error)
-	// Ends a hold. If the hold has ended already, it succeeds and changes nothing.
+	// Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
+	// give up on a Lock that got no response, because that may have been granted.
 	Unlock(ctx context.Context, in *LockServiceUnlockRequest, opts ...grpc.CallOption) (*LockServiceUnlockResponse, error)
 	// Returns the hold that the connected node knows, which may be stale. It can wait for a change.
 	GetLock(ctx context.Context, in *LockServiceGetLockRequest, opts ...grpc.CallOption) (*LockServiceGetLockResponse, error)
@@ -113,7 +114,8 @@ type LockServiceServer interface {
 	// reason LOCK_HELD, with that hold's `token` in the ErrorInfo metadata. Wait for its end with GetLock. A renewal never
 	// acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Repeat the call after any other error.
 	Lock(context.Context, *LockServiceLockRequest) (*LockServiceLockResponse, error)
-	// Ends a hold. If the hold has ended already, it succeeds and changes nothing.
+	// Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
+	// give up on a Lock that got no response, because that may have been granted.
 	Unlock(context.Context, *LockServiceUnlockRequest) (*LockServiceUnlockResponse, error)
 	// Returns the hold that the connected node knows, which may be stale. It can wait for a change.
 	GetLock(context.Context, *LockServiceGetLockRequest) (*LockServiceGetLockResponse, error)

@@ -26,7 +26,7 @@ from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb
 from gossip_grpc.gen.gossip.v1 import common_pb2 as gossip_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"j\n\x04Hold\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\t\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x63lient\x18\x05 \x01(\t\"|\n\x16LockServiceLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06holder\x18\x02 \x01(\t\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05value\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x04\"8\n\x17LockServiceLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\"7\n\x18LockServiceUnlockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\"-\n\x19LockServiceUnlockResponse\x12\x10\n\x08released\x18\x01 \x01(\x08\"g\n\x19LockServiceGetLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x66ter_token\x18\x02 \x01(\x04\x12\'\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\";\n\x1aLockServiceGetLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\"T\n\x1bLockServiceListLocksRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"W\n\x1cLockServiceListLocksResponse\x12\x1e\n\x05holds\x18\x01 \x03(\x0b\x32\x0f.gossip.v1.Hold\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\x8f\x03\n\x0bLockService\x12W\n\x04Lock\x12!.gossip.v1.LockServiceLockRequest\x1a\".gossip.v1.LockServiceLockResponse\"\x08\xf2\xe6&\x04\x08\x15\x10\x02\x12]\n\x06Unlock\x12#.gossip.v1.LockServiceUnlockRequest\x1a$.gossip.v1.LockServiceUnlockResponse\"\x08\xf2\xe6&\x04\x08\x15\x10\x02\x12`\n\x07GetLock\x12$.gossip.v1.LockServiceGetLockRequest\x1a%.gossip.v1.LockServiceGetLockResponse\"\x08\xf2\xe6&\x04\x08\x16\x10\x01\x12\x66\n\tListLocks\x12&.gossip.v1.LockServiceListLocksRequest\x1a\'.gossip.v1.LockServiceListLocksResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"j\n\x04Hold\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\t\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x63lient\x18\x05 \x01(\t\"|\n\x16LockServiceLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06holder\x18\x02 \x01(\t\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05value\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x04\"8\n\x17LockServiceLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\"G\n\x18LockServiceUnlockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\x12\x0e\n\x06holder\x18\x03 \x01(\t\"-\n\x19LockServiceUnlockResponse\x12\x10\n\x08released\x18\x01 \x01(\x08\"g\n\x19LockServiceGetLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x66ter_token\x18\x02 \x01(\x04\x12\'\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\";\n\x1aLockServiceGetLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\"T\n\x1bLockServiceListLocksRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"W\n\x1cLockServiceListLocksResponse\x12\x1e\n\x05holds\x18\x01 \x03(\x0b\x32\x0f.gossip.v1.Hold\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\x8f\x03\n\x0bLockService\x12W\n\x04Lock\x12!.gossip.v1.LockServiceLockRequest\x1a\".gossip.v1.LockServiceLockResponse\"\x08\xf2\xe6&\x04\x08\x15\x10\x02\x12]\n\x06Unlock\x12#.gossip.v1.LockServiceUnlockRequest\x1a$.gossip.v1.LockServiceUnlockResponse\"\x08\xf2\xe6&\x04\x08\x15\x10\x02\x12`\n\x07GetLock\x12$.gossip.v1.LockServiceGetLockRequest\x1a%.gossip.v1.LockServiceGetLockResponse\"\x08\xf2\xe6&\x04\x08\x16\x10\x01\x12\x66\n\tListLocks\x12&.gossip.v1.LockServiceListLocksRequest\x1a\'.gossip.v1.LockServiceListLocksResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -49,17 +49,17 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOCKSERVICELOCKRESPONSE']._serialized_start=325
   _globals['_LOCKSERVICELOCKRESPONSE']._serialized_end=381
   _globals['_LOCKSERVICEUNLOCKREQUEST']._serialized_start=383
-  _globals['_LOCKSERVICEUNLOCKREQUEST']._serialized_end=438
-  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_start=440
-  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_end=485
-  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_start=487
-  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_end=590
-  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_start=592
-  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_end=651
-  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_start=653
-  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_end=737
-  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_start=739
-  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_end=826
-  _globals['_LOCKSERVICE']._serialized_start=829
-  _globals['_LOCKSERVICE']._serialized_end=1228
+  _globals['_LOCKSERVICEUNLOCKREQUEST']._serialized_end=454
+  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_start=456
+  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_end=501
+  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_start=503
+  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_end=606
+  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_start=608
+  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_end=667
+  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_start=669
+  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_end=753
+  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_start=755
+  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_end=842
+  _globals['_LOCKSERVICE']._serialized_start=845
+  _globals['_LOCKSERVICE']._serialized_end=1244
 # @@protoc_insertion_point(module_scope)

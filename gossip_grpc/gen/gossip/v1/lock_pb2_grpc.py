@@ -83,7 +83,8 @@ class LockServiceServicer(object):
         raise NotImplementedError('Method not implemented!')
 
     def Unlock(self, request, context):
-        """Ends a hold. If the hold has ended already, it succeeds and changes nothing.
+        """Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
+        give up on a Lock that got no response, because that may have been granted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -41,7 +41,9 @@ class LockServiceStub:
         gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockRequest,
         gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse,
     ]
-    """Ends a hold. If the hold has ended already, it succeeds and changes nothing."""
+    """Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
+    give up on a Lock that got no response, because that may have been granted.
+    """
 
     GetLock: grpc.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockRequest,
@@ -78,7 +80,9 @@ class LockServiceAsyncStub:
         gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockRequest,
         gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse,
     ]
-    """Ends a hold. If the hold has ended already, it succeeds and changes nothing."""
+    """Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
+    give up on a Lock that got no response, because that may have been granted.
+    """
 
     GetLock: grpc.aio.UnaryUnaryMultiCallable[
         gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockRequest,
@@ -119,7 +123,9 @@ class LockServiceServicer(metaclass=abc.ABCMeta):
         request: gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockRequest,
         context: _ServicerContext,
     ) -> typing.Union[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse]]:
-        """Ends a hold. If the hold has ended already, it succeeds and changes nothing."""
+        """Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
+        give up on a Lock that got no response, because that may have been granted.
+        """
 
     @abc.abstractmethod
     def GetLock(

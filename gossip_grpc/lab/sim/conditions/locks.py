@@ -48,6 +48,8 @@ class _Holder:
 
     def build_change(self, action: LockAction) -> Change:
         hold = Hold(0, TTL_MILLISECONDS, self.ident) if action is LockAction.ACQUIRE else Hold(self.token)
+        if action is LockAction.RELEASE:
+            hold = hold._replace(holder=self.ident)
         puts = [PutEntry(f"{self.name}-result", self.ident)] if action is LockAction.CHECK else []
         return Change([], puts, [], locks=(LockRequest(self.name, action, hold),))
 

@@ -191,6 +191,14 @@ func runConditional(ctx context.Context, client *gossip.Client, verb string, arg
 			<-gate
 		}
 		return finish("released", hold.Release())
+	case "abandon":
+		gate := openGate(name)
+		cancellable, cancel := context.WithCancel(forever)
+		go func() { <-gate; cancel() }()
+		if _, err := client.Lock(cancellable, arguments[1], gossip.WithLockTTL(time.Minute)); err == nil {
+			return finish("held", nil)
+		}
+		return finish("cancelled", nil)
 	case "holds":
 		return []string{strconv.FormatBool(hold.Context().Err() == nil)}, nil
 	case "fenced":

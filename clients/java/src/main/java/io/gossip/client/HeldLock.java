@@ -1,5 +1,6 @@
 package io.gossip.client;
 
+import static io.gossip.client.LockClaim.RETRY_DELAY;
 import static java.lang.System.Logger.Level.WARNING;
 import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
@@ -7,12 +8,10 @@ import static java.util.concurrent.TimeUnit.NANOSECONDS;
 import io.gossip.v1.Hold;
 import io.gossip.v1.LockServiceGrpc;
 import io.gossip.v1.LockServiceLockRequest;
-import io.gossip.v1.LockServiceUnlockRequest;
 import io.grpc.Context;
 import io.grpc.Deadline;
 import io.grpc.Status;
 import java.time.Duration;
-import java.util.UUID;
 
 /**
  * A held lock, which a thread renews until {@link #close}. It is thread-safe.
@@ -24,7 +23,6 @@ public final class HeldLock implements AutoCloseable {
   // The shares of the TTL for which a hold is valid despite clocks that drift, and after which it is renewed.
   private static final double TRUSTED_SHARE = 0.99;
   private static final double RENEWAL_SHARE = 1.0 / 3;
-  private static final Duration RETRY_DELAY = Duration.ofMillis(100);
   private static final long MIN_RENEWAL_NANOS = MILLISECONDS.toNanos(50);
   private static final long MAX_SLEEP_NANOS = MILLISECONDS.toNanos(250); // timers stand still while the machine is suspended
 
@@ -42,30 +40,38 @@ public final class HeldLock implements AutoCloseable {
   private final Connection connection;
   private final Calls calls;
   private final Duration timeout;
+  private final LockClaim claim;
   private final Hold granted;
   private Stopwatch sinceSent; // the last request that has succeeded
   private GossipException problem; // of the last renewal
   private String lossCause;
   private boolean isReleased;
 
-  private HeldLock(Connection connection, Calls calls, Duration timeout, Hold granted, Stopwatch sinceSent) {
+  private HeldLock(Connection connection, Calls calls, Duration timeout, LockClaim claim, Hold granted, Stopwatch sinceSent) {
     this.connection = connection;
     this.calls = calls;
     this.timeout = timeout;
+    this.claim = claim;
     this.granted = granted;
     this.sinceSent = sinceSent;
   }
 
   static HeldLock acquire(Connection connection, Calls calls, Duration timeout, String name, LockOptions options) {
-    var request = LockServiceLockRequest.newBuilder().setName(name).setHolder(UUID.randomUUID().toString())
-        .setTtl(Times.toMessage(options.ttl())).setValue(options.value()).build();
-    Deadline giveUpAt = Times.after(options.maxWait());
+    var claim = new LockClaim(connection, calls, timeout, name, options);
+    try {
+      return awaitGrant(connection, calls, timeout, name, claim, Times.after(options.maxWait()));
+    } catch (GossipException error) {
+      claim.withdraw();
+      throw error;
+    }
+  }
+
+  private static HeldLock awaitGrant(Connection connection, Calls calls, Duration timeout, String name, LockClaim claim, Deadline giveUpAt) {
     for (boolean hasWarned = false, wasHeld = false; ; ) {
       var sinceSent = new Stopwatch();
       try {
         try {
-          Hold granted = calls.call(LockServiceGrpc.getLockMethod(), request, Times.forCall(timeout), null).getHold();
-          var hold = new HeldLock(connection, calls, timeout, granted, sinceSent);
+          var hold = new HeldLock(connection, calls, timeout, claim, claim.tryAcquire(), sinceSent);
           if (hold.check() > hold.share(RENEWAL_SHARE)) { // a slow grant is repeated, which renews it
             connection.threads.execute(hold::renew);
             return hold;
@@ -122,7 +128,7 @@ public final class HeldLock implements AutoCloseable {
   }
 
   /**
-   * Gives the lock up. If no node hears of that, the lock is free after its TTL. A second call does nothing.
+   * Gives the lock up. If no node confirms that, a thread keeps trying until the TTL ends. A second call does nothing.
    *
    * @throws GossipException with the reason LOCK_LOST, if the hold has ended before
    */
@@ -137,24 +143,9 @@ public final class HeldLock implements AutoCloseable {
       isReleased = true;
       notifyAll();
     }
-    unlock();
+    claim.release(token());
     if (cause != null) {
       throw GossipException.aborted("LOCK_LOST", "the lock " + name() + " was lost: " + cause);
-    }
-  }
-
-  /** Also works for a caller that was interrupted or cancelled, which is often why its work has ended. */
-  private void unlock() {
-    var request = LockServiceUnlockRequest.newBuilder().setName(name()).setToken(token()).build();
-    boolean wasInterrupted = Thread.interrupted();
-    try {
-      Context.ROOT.run(() -> calls.call(LockServiceGrpc.getUnlockMethod(), request, limitCall(share(1)), null));
-    } catch (GossipException error) {
-      Connection.LOG.log(WARNING, "the lock " + name() + " stays held until its TTL ends: " + error.getMessage());
-    } finally {
-      if (wasInterrupted) {
-        Thread.currentThread().interrupt();
-      }
     }
   }
 
