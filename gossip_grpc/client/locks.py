@@ -30,6 +30,12 @@ _releases: set[asyncio.Task[None]] = set()
 class _BaseHold:
     def __init__(self, state: HoldState) -> None:
         self._state = state
+        self._entry = threading.Lock()
+
+    def _enter_once(self) -> None:
+        """Two blocks that share one hold would not exclude each other, and a later one would have no lock."""
+        if not self._entry.acquire(blocking=False) or self._state.is_released:
+            raise RuntimeError("a hold can be entered only once; call `lock` again for each block")
 
     @property
     def name(self) -> str:
@@ -92,6 +98,7 @@ class Hold(_BaseHold):
                 _start_thread(lambda: _run_steps(self._client, state.keep_releasing(), time.sleep))
 
     def __enter__(self) -> Self:
+        self._enter_once()
         return self
 
     def __exit__(self, kind: object, *_: object) -> None:
@@ -111,8 +118,7 @@ class AsyncHold(_BaseHold):
         self._has_cancelled = False
 
     async def __aenter__(self) -> Self:
-        if self.token or self._state.is_released:
-            raise RuntimeError("a hold can be entered only once; call `lock` again")
+        self._enter_once()
         try:
             await _run_steps_async(self._client, self._state.acquire())
         except (Exception, asyncio.CancelledError):

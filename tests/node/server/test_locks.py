@@ -138,6 +138,27 @@ def test_a_thread_keeps_its_hold_beyond_the_ttl_and_loses_it_in_a_partition():
             pass
 
 
+async def test_tasks_cannot_share_one_hold(nodes):
+    shared = nodes[1].lock("job")
+
+    async def work():
+        async with shared:
+            return "ran"
+
+    first, second = await asyncio.gather(work(), work(), return_exceptions=True)
+    assert (first, type(second)) == ("ran", RuntimeError)
+
+
+def test_a_hold_guards_only_one_block():
+    with blocking_cluster(1) as [node]:
+        with node.lock("job") as used, pytest.raises(RuntimeError, match="only once"), used:
+            pass
+        (released := node.lock("job")).release()
+        for hold in (used, released):
+            with pytest.raises(RuntimeError, match="only once"), hold:
+                pass
+
+
 @pytest.mark.parametrize("is_embedded", [True, False], ids=["embedded", "client"])
 async def test_a_task_that_is_cancelled_at_any_moment_and_repeatedly_leaves_the_lock_free(nodes, is_embedded):
     async def work(client):
