@@ -93,6 +93,8 @@ _TOO_LARGE = "message larger than max"
 _REFUSED_STREAM = re.compile(r"RST_STREAM with error code 7\b")
 """gRPC's message for REFUSED_STREAM, which servers and proxies send only for unprocessed requests (RFC 9113, 8.7)."""
 _RESOLVE = re.compile(r"resolv|resolution", re.IGNORECASE)
+_UNKNOWN_SERVICE = re.compile(r"this port is for clients, .*; (?P<problem>version \S+ has no method \S+) there")
+"""A node's message for a service that is newer than the node. It cannot know that, and so it suspects a wrong port."""
 
 
 class Obstacle(Enum):
@@ -140,6 +142,8 @@ def failure_of(call: grpc.Call, *, address: str, timeout: float) -> Failure:
     code, details = call.code(), call.details() or ""
     reason, fields, metadata, retry_after = _details_of(call)
     if reason:
+        if found := _UNKNOWN_SERVICE.fullmatch(details):
+            details = f"{address} is too old for this call: {found['problem']}; upgrade all nodes first"
         error = error_for(code, details, reason=reason, fields=fields, metadata=metadata)
         written = metadata.get("written", "0")
         effect = classify_reason(reason, written=int(written) if written.isdecimal() else 0, retry_after=retry_after)
