@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
-from gossip_grpc.core.conditions.decider import describe_missing_voters, join_names
+from gossip_grpc.core.conditions.decider import join_names
 from gossip_grpc.core.conditions.fitness import RUN_ALONE_ADVICE
 from gossip_grpc.core.conditions.site_keys import describe_overlap
 from gossip_grpc.core.engine import Engine
@@ -51,8 +51,8 @@ def _explain_rejection(engine: Engine, now: float) -> str:
     rules = conditions.rules
     if not rules.voters.clock and (remote := sorted(filter(rules.is_remote, rules.initial_voters))):
         return f"initial_voters has members of another site: {join_names(remote)}. List only the nodes of this site"
-    if missing := rules.list_missing_voters():
-        return describe_missing_voters(missing)
+    if problem := conditions.describe_missing_voters():
+        return problem
     if not rules.voters.clock and (others := sorted(rules.view.running.keys() - rules.view.agreeing)):
         return f"it knows no voters, and initial_voters differs at {join_names(others)}. Give each node the same list"
     if absent := rules.list_unreached():
