@@ -17,8 +17,6 @@ spec:
         args:
         - node
         env:
-        - name: DEFAULT_GOSSIP_INITIAL_VOTERS
-          value: gossip-grpc-0,gossip-grpc-1,gossip-grpc-2
         - name: POD_NAMESPACE
           valueFrom:
             fieldRef:
