@@ -65,6 +65,9 @@ _TAGS_HEADER = re.compile(r"""^[ \t]*\[[ \t]*["']?tags["']?[ \t]*\]""", re.MULTI
 _CLIENT_GUARDS = ("access_file", "client_tls_ca")
 """The settings for which an empty variable is an error, because the node would admit more clients than intended."""
 
+_REMOVED_WORDS = ("if-resolved", "hypercube", "zone-aware")
+"""Values that the last release accepts. Its chart sets the first one, so the user may never have seen it."""
+
 _SERVICE_LINK = re.compile(
     r"""GOSSIP_(.+_)?(
         SERVICE_(HOST|PORT(_\w+)?)=.*                # Kubernetes: of each Service in the namespace
@@ -321,6 +324,8 @@ def _invalid_value_message(name: str, source: str, given: object, detail: str) -
         "environment": f"change or unset {place}",
         "file": f"change or remove {name} in {place}",
     }[kind]
+    if given in _REMOVED_WORDS:
+        detail = "see CHANGELOG.md for removed values"
     because = f" ({detail})" if detail else ""
     return f"{name} ({source}): got {format_value(given)}{because}, expected {SETTINGS[name].rule.allowed}; {advice}"
 
