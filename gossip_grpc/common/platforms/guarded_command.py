@@ -14,8 +14,22 @@ from pathlib import Path
 
 from gossip_grpc.common.platforms import children
 
+_SHELL = "/bin/sh"
 _GUARD = "trap '' HUP INT QUIT TERM; while read line; do groups=$line; done; kill -KILL $groups 0"
 """Leads the command's group. When its input ends, it kills that group, and those in the last line."""
+
+_PYTHON_GUARD = """
+import contextlib, os, signal, sys
+for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
+    signal.signal(number, signal.SIG_IGN)
+line = ""
+for line in sys.stdin:
+    pass
+for group in (*line.split(), 0):
+    with contextlib.suppress(OSError):
+        os.kill(int(group), signal.SIGKILL)
+"""
+"""The same for an image without a shell, such as ours. Elsewhere the shell is safer: it survives `pkill python`."""
 
 SCAN_INTERVAL = 1.0
 """Seconds between two searches for the groups that the command's processes have begun, as `timeout` does."""
@@ -39,7 +53,8 @@ class GuardedCommand:
             self.process = self._guard = children.start_in_group(command)
         else:
             signal.signal(signal.SIGTSTP, lambda *_: None)
-            self._guard = subprocess.Popen(("/bin/sh", "-c", _GUARD), stdin=subprocess.PIPE, bufsize=0, process_group=0)
+            guard = (_SHELL, "-c", _GUARD) if Path(_SHELL).exists() else (sys.executable, "-ISc", _PYTHON_GUARD)
+            self._guard = subprocess.Popen(guard, stdin=subprocess.PIPE, bufsize=0, process_group=0)
             try:
                 self.process = subprocess.Popen(command, process_group=self._guard.pid)
             except OSError:

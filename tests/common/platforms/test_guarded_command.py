@@ -1,0 +1,28 @@
+"""A guarded command on a system without a shell. tests/cli/test_lock.py has the usual case."""
+
+import subprocess
+import sys
+
+import pytest
+
+from tests.support.processes import DEADLINE
+
+pytestmark = pytest.mark.real
+
+WRAPPER = """
+import sys
+from gossip_grpc.common.platforms import guarded_command
+guarded_command._SHELL = "/no/shell"
+command = guarded_command.GuardedCommand([sys.executable, "-uc", sys.argv[1]])
+while True:
+    command.wait(1)
+"""
+
+
+@pytest.mark.parametrize("first", ["pass", "os.setpgid(0, 0)"], ids=["plain", "own group"])
+def test_a_killed_wrapper_takes_its_command_with_it_without_a_shell(first):
+    script = f"import os, time; {first}; time.sleep(2); print('up'); time.sleep(10); print('survived')"
+    with subprocess.Popen([sys.executable, "-c", WRAPPER, script], stdout=subprocess.PIPE, text=True) as process:
+        assert process.stdout.readline() == "up\n"
+        process.kill()
+        assert process.communicate(timeout=DEADLINE)[0] == ""  # the command has the same pipe
