@@ -55,6 +55,15 @@ def test_a_missing_command_frees_the_lock(nodes):
     assert (code, "cannot be run" in errors, nodes[0].get_lock("job")) == (2, True, None)
 
 
+@pytest.fixture
+def _interruptible():
+    """A background job ignores SIGINT, and its children would inherit that."""
+    before = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, before)
+
+
+@pytest.mark.usefixtures("_interruptible")
 @pytest.mark.parametrize(("number", "code"), [(signal.SIGINT, 130), (signal.SIGTERM, -signal.SIGTERM)])
 def test_a_signal_that_comes_before_the_grant_arrives_frees_the_lock(nodes, monkeypatch, number, code):
     decide = ConditionalWrites.decide
