@@ -45,7 +45,7 @@ def test_a_seed_accepts_a_disk_if_it_is_empty_or_of_the_same_cluster_or_was_join
 
 def test_a_seed_that_has_lost_its_state_accepts_a_disk_that_has_it_at_that_address():
     caller, restarted = start(A, member(A), member(B)), Origin("b", B.generation + 1)
-    caller.set_seeds(["b:1", "other:1"], {"b": "b:1"})
+    caller.set_seeds(["b:1", "other:1"], {})  # it has reaped b since its start
     seed = start(restarted, member(restarted), register("key", "value", origin=restarted, sequence=2))
     seed.check_recipient(caller.find_recipient(Peer("b:1")))
     with pytest.raises(RemoteError, match="belong to different clusters"):

@@ -54,7 +54,8 @@ class Addressing:
     def __init__(self, store: Store) -> None:
         self._store = store
         self._names: dict[str, str] = {}
-        self._seed_names: dict[str, str] = {}
+        # These names outlast the members, since a partition may outlast `reap_after`.
+        self._seed_names = {address: name for name, address in list_remembered_members(store).items()}
         self._joined: list[Origin] = []
         # The oldest members are the most likely to be known. The others may not have heard of a recent one.
         origins = (record.origin for record in store.members().values())
@@ -64,7 +65,6 @@ class Addressing:
     def set_seeds(self, configured: Collection[str], remembered: Mapping[str, str]) -> None:
         """Set the addresses of the configured seeds, and those of the further seeds by node ID."""
         self._names = {address: name for name, address in remembered.items() if address not in configured}
-        self._seed_names = {address: name for name, address in remembered.items() if address in configured}
 
     def accept_cluster(self, origin: Origin) -> None:
         """An operator has asked this node to join the cluster of a member."""

@@ -308,13 +308,17 @@ class _ScheduleGenerator:
         up = self._running_nodes()
         if len(up) > 1:
             node = self.departures.choice(up)
-            self.add_line(f"{verb} {node}{self.departures.choice(['', ' disk'])}")
+            self._add_stop(verb, node, self.departures.choice(["", " disk"]))
             absences = [LEAVE_TIMEOUT + 0.5, self.reap_after + DETECTION_TIME]
             # One seed node always returns, since nodes that have reaped each other reconnect only through a seed.
             later = self.departures.choice(absences if node == self.nodes[0] else [*absences, math.inf])
             self.crashed[node] = self.now + later
             if later < math.inf:
                 self.add_line(f"restart {node}", later)
+
+    def _add_stop(self, verb: str, node: str, how: str) -> None:
+        # A disk that has reaped a seed takes it for another cluster's once the seed has lost its state.
+        self.add_line(f"{verb} {node}{' disk' if self.reap_after and node == self.nodes[0] else how}")
 
     def partition_until_reaped(self) -> None:
         """A partition that lasts until its sides have reaped each other."""
@@ -328,7 +332,7 @@ class _ScheduleGenerator:
         up = self._running_nodes()
         if len(up) > 1:
             node = self.rng.choice(up)
-            self.add_line(f"crash {node}{how}")
+            self._add_stop("crash", node, how)
             later = self.rng.choice([0.01, 0.1, 1.0, 4.0])
             self.crashed[node] = self.now + later
             self.add_line(f"restart {node}", later)
