@@ -48,6 +48,7 @@ from tests.kubernetes.commands import (
 from tests.kubernetes.locks import check_locks
 from tests.kubernetes.one_address import check_one_address
 from tests.kubernetes.production import check_production
+from tests.kubernetes.upgrade import check_upgrade, roll_back_image
 from tests.kubernetes.voters import check_voters
 from tests.support import releases
 
@@ -225,13 +226,6 @@ def assert_running(tag: str) -> None:
     assert_no_deaths()
 
 
-def set_image(tag: str) -> None:
-    """Replace only the image, so that the rest of the pod stays as this chart has rendered it."""
-    kubectl("set", "image", "statefulset/gossip-grpc", f"node=localhost/gossip-grpc:{tag}")
-    wait_for_rollout()
-    assert_running(tag)
-
-
 def scale_to(replicas: int) -> None:
     """Scale, and wait until each node sees exactly the new set of members."""
     kubectl("scale", "statefulset/gossip-grpc", f"--replicas={replicas}")
@@ -275,7 +269,9 @@ def under_load(first: tuple[str, str]) -> str:
         assert_running("test")
         assert of("gossip-grpc-key", ".data", "secret") == key
     with step("a rollback to the last release by `kubectl set image`, and forward again"):
-        set_image("released")
+        roll_back_image()
+        wait_for_rollout()
+        assert_running("released")
         helm("upgrade", "gossip-grpc", "--reset-then-reuse-values", "--force-conflicts")
         wait_for_rollout()
         assert_running("test")
@@ -535,6 +531,7 @@ def check_modes() -> None:
 
 PARTS = {
     "production": check_production,
+    "upgrade": check_upgrade,
     "installs": check_installs,
     "lifecycle": check_lifecycle,
     "modes": check_modes,
