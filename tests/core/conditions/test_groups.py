@@ -198,6 +198,17 @@ def test_a_key_is_kept_for_the_loser_but_only_briefly_and_then_not_for_a_while()
     assert waits == pytest.approx([*[MIN_TURN_SECONDS] * MAX_LAPSES, 0, MIN_TURN_SECONDS], abs=0.02)
 
 
+def test_a_read_is_not_put_off_by_a_later_write_whose_turn_it_is():
+    world = start_site()
+    stale = world.hosts["n1"].store.registers.get("list")
+    (entry,) = choose(world, replacement(stale)).records
+    assert choose(world, replacement(stale), client="loser").conflict
+    decide(world, "n1", creation("in flight"))
+    read = decide(world, "n1", Change([], [], [], reads=("list",)))
+    choose(world, replacement(entry), client="loser")
+    assert (read.outcome, read.entries) == (Outcome.CONFIRMED, [entry])
+
+
 def test_a_strict_write_counts_as_the_deciding_members_own():
     split = "at 4s cut n1 | n2; at 4s n2 put list plain; at 4100ms update n1 list; at 5s heal"
     world = play(f"cluster 1 declared=on; at 1s join n2 non-voter; {split}", 4.5)

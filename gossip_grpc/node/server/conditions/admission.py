@@ -9,11 +9,15 @@ from contextlib import contextmanager
 from math import inf
 
 from gossip_grpc.errors import LimitError, Reason
+from gossip_grpc.node.peers.member_calls import MAX_CALLS_IN_FLIGHT
 
 MIN_CALLS, MAX_CALLS = 8, 1_000
 """The calls that a node has in progress without an estimate, and at most."""
 
 MAX_WAITING_CALLS = 10_000
+
+MAX_UNCOUNTED_UPDATES = MAX_CALLS_IN_FLIGHT * 3 // 4
+"""The calls that only wait for their turn at a key. They must leave room for other calls to the deciding member."""
 
 RATE_PERIOD = 1.0
 """Seconds over which the rate of finished calls is measured."""
@@ -29,16 +33,20 @@ class Admission:
     """The conditional calls that clients have in progress at one node.
 
     By Little's law, a new call takes about as long as the node needs to finish those that it has.
+
+    All updates of one key count as one call, because they take turns (core/conditions/turns.py). Otherwise those that
+    wait would keep out the one whose turn it is, and all other calls too.
     """
 
     def __init__(self, clock: Callable[[], float]) -> None:
         self._clock = clock
-        self._running = 0
+        self._running = self._uncounted = 0
+        self._updates: dict[str, int] = {}  # by key
         self._overloaded_until = -inf
         self._finished_at: deque[float] = deque(maxlen=10 * MAX_CALLS)
         self._waiting: dict[asyncio.Future[None], None] = {}  # an ordered set
 
-    async def wait_for_room(self, deadline: float) -> None:
+    async def wait_for_room(self, deadline: float, updated_key: str | None = None) -> None:
         """Wait until a call would probably meet its deadline. Call `count_call` without waiting in between.
 
         Raises:
@@ -46,7 +54,9 @@ class Admission:
         """
         now = self._clock()
         give_up_at = now + WAIT_SHARE * (deadline - now)
-        while self._running >= self._find_limit(deadline - now, self._measure_rate(now)):
+        while self._count_calls() >= self._find_limit(deadline - now, self._measure_rate(now)):
+            if updated_key in self._updates and self._uncounted < MAX_UNCOUNTED_UPDATES:
+                break
             waiting = len(self._waiting)
             is_hopeless = now < self._overloaded_until and waiting >= MIN_CALLS  # a wait costs CPU too
             if is_hopeless or now >= give_up_at or waiting >= MAX_WAITING_CALLS:
@@ -65,6 +75,9 @@ class Admission:
             now = self._clock()
         self._wake_next()  # the room may have grown
 
+    def _count_calls(self) -> int:
+        return self._running - min(self._uncounted, MAX_UNCOUNTED_UPDATES)
+
     def _measure_rate(self, now: float) -> float:
         while self._finished_at and self._finished_at[0] < now - RATE_PERIOD:
             self._finished_at.popleft()
@@ -80,12 +93,20 @@ class Admission:
             self._waiting.popitem()[0].set_result(None)
 
     @contextmanager
-    def count_call(self) -> Iterator[None]:
+    def count_call(self, updated_key: str | None = None) -> Iterator[None]:
         """Count a call while it is in progress."""
-        self._running += 1
+        self._change_count(updated_key, 1)
         try:
             yield
             self._finished_at.append(self._clock())
         finally:
-            self._running -= 1
+            self._change_count(updated_key, -1)
             self._wake_next()
+
+    def _change_count(self, updated_key: str | None, change: int) -> None:
+        self._running += change
+        if updated_key is not None:
+            before = self._updates.pop(updated_key, 0)
+            if after := before + change:
+                self._updates[updated_key] = after
+            self._uncounted += change if before and after else 0
