@@ -46,14 +46,14 @@ class ResponseBudget:
     """The room for the responses of one port, or of all client ports.
 
     Args:
-        drop_reader: ends a caller's call, and frees its unsent response.
+        drop_reader: ends the call of a caller at a peer, and frees its unsent response.
 
     Attributes:
         used: the reserved bytes.
         encoded_bytes: the bytes of the encodings that streams share.
     """
 
-    def __init__(self, drop_reader: Callable[[Any], None]) -> None:
+    def __init__(self, drop_reader: Callable[[Any, str], None]) -> None:
         self.used = self.encoded_bytes = 0
         self.unread: dict[Reservation, float] = {}  # since when, oldest first
         self.sharers: dict[int, dict[Reservation, None]] = {}  # by the identity of their bytes; the first one pays
@@ -160,7 +160,7 @@ class ResponseBudget:
             overdue = [each for each in payers if now - self.unread[each] >= CONTENDED_PATIENCE / 2]
             slow = overdue[len(overdue) // 2 :]
         for reader in [sharer for each in slow for sharer in each.list_sharers()]:
-            self._drop_reader(reader.caller)
+            self._drop_reader(reader.caller, reader.lane[1])
             reader.close()
 
 
@@ -181,7 +181,7 @@ class Reservation:
     # These defaults are in the class, because most calls never change them.
     size = reserved = wanted = 0
     is_stream = False
-    _lane: Hashable = None
+    _lane: tuple[Hashable, str, str] | None = None
     _shared: bytes | None = None
     _task: asyncio.Task[Any] | None = None
 
@@ -189,8 +189,8 @@ class Reservation:
         self.budget, self.client, self.caller, self._method = budget, client, caller, method
 
     @property
-    def lane(self) -> Hashable:
-        """Found only when needed, because grpcio formats the address each time."""
+    def lane(self) -> tuple[Hashable, str, str]:
+        """The client, the peer and the method. Found only when needed, because grpcio formats the address each time."""
         if self._lane is None:
             self._lane = self.client, self.caller.peer(), self._method
         return self._lane

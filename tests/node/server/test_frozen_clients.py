@@ -1,4 +1,4 @@
-"""A client that reads nothing from its socket, as after Ctrl-Z, does not keep a node from stopping."""
+"""A client that reads nothing from its socket, as after Ctrl-Z, neither fills a node nor keeps it from stopping."""
 
 import asyncio
 import contextlib
@@ -8,13 +8,14 @@ import tempfile
 
 import pytest
 
-from gossip_grpc import Node
+from gossip_grpc import AsyncClient, Node
 from gossip_grpc.common.platforms.sockets import shut_down_accepted_connections
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node.server.access.closing import ConnectionCloser
+from gossip_grpc.node.server.fairness import slow_readers
 from gossip_grpc.node.server.transport import listeners
 from tests.node.server.http2.conftest import engine  # noqa: F401  a fixture
-from tests.node.server.http2.frames import MAGIC, MAX_WINDOW, call, window_setting, window_update
+from tests.node.server.http2.frames import GET, MAGIC, MAX_WINDOW, call, connect, window_setting, window_update
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE
 
@@ -40,6 +41,25 @@ async def test_a_node_stops_although_a_client_has_unread_responses(engine, monke
                 responses = node.running.clients.responses
                 await until(lambda: not writer.transport.is_reading() and len(responses.unread) >= len(STREAMS) / 2)
                 await asyncio.wait_for(node.stop(), DEADLINE)
+
+
+async def test_the_oldest_of_too_many_small_unread_responses_is_dropped(engine, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(slow_readers, "MAX_UNREAD_CALLS", len(STREAMS))
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
+    async with Node(config()) as node, AsyncClient(node.client_address) as reader:
+        await node.kv.put("k", "v")
+        async with connect(node.client_address, window=0) as older, connect(node.client_address, window=0) as newer:
+            older.send(call(1, "Get", GET))
+            await older.read_until(lambda: 1 in older.headers)
+            for _ in range(2 * len(STREAMS)):
+                assert (await reader.kv.get("k")).value == "v"
+            older.send(call(3, "Get", GET))
+            await older.read_until(lambda: 3 in older.headers)
+            assert (older.outcomes, older.is_closed) == ({}, False), "responses that were read have counted"
+            newer.send(b"".join(call(stream, "Get", GET) for stream in STREAMS))
+            assert await older.read_outcome(1) in {"RESET", "CLOSED"}
+            newer.send(window_setting(65_535))
+            assert {await newer.read_outcome(stream) for stream in STREAMS} == {"OK"}
 
 
 @pytest.mark.parametrize(("host", "is_ended"), [("127.0.0.1", True), ("::", True), ("127.0.0.2", False)])

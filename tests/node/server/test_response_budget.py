@@ -212,7 +212,7 @@ async def test_a_dropped_watcher_resumes_without_a_gap(engine, node):  # noqa: F
     async with AsyncClient(node.client_address) as client, contextlib.aclosing(client.kv.watch("k")) as events:
         await anext(events)
         [reservation] = [each for each in gc.get_objects() if type(each) is Reservation and is_watch(each)]
-        SlowReaders().drop_reader(reservation.caller)
+        SlowReaders().drop_reader(reservation.caller, reservation.caller.peer())
         await node.kv.put("k", "later")
         async with asyncio.timeout(DEADLINE):
             while (event := await anext(events)).key != "k":
@@ -231,7 +231,8 @@ async def test_a_slow_reader_whose_socket_is_full_loses_its_connection(nghttp2, 
         accepted.pause_writing()
         client.send(call(1, "Get", GET))
         await until(lambda: node.running.clients.responses.unread)
-        SlowReaders().drop_reader(next(iter(node.running.clients.responses.unread)).caller)
+        [reader] = node.running.clients.responses.unread
+        SlowReaders().drop_reader(reader.caller, reader.caller.peer())
         assert await client.read_outcome(1) == "CLOSED"
 
 
@@ -324,6 +325,17 @@ async def test_clients_take_turns_and_small_responses_pass_large_ones():
     budget.add_bytes("stalled", -3 * SIZE)
     await sending
     assert "".join(order) == "abaa"
+
+
+async def test_a_slow_reader_is_not_asked_for_its_peer_when_it_is_dropped(monkeypatch, caplog):
+    monkeypatch.setattr(response_budget, "CONTENDED_PATIENCE", 0.05)
+    budget = ResponseBudget(SlowReaders().drop_reader)
+    (slow := open_reservation(budget, "a")).start_write(bytes(BOUND))
+    slow.caller = object()  # grpcio crashes if the call has just ended
+    waiting = open_reservation(budget, "b")
+    assert not waiting.try_reserve(SIZE)
+    await asyncio.wait_for(waiting.wait_for_room(), DEADLINE)
+    assert "dropped a slow reader" in caplog.text
 
 
 async def test_a_shared_response_is_counted_once_until_its_last_reader_has_it():

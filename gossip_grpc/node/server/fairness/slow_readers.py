@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
+from collections import OrderedDict
 from typing import Any
 from urllib.parse import unquote
 
@@ -10,22 +12,55 @@ from gossip_grpc.process.runtime.logs import LogRateLimiter, get_logger
 
 LOG_PERIOD, MAX_LOGGED_HOSTS = 60.0, 20
 
+MAX_UNREAD_CALLS = 20_000
+"""More than can be open at once (`MAX_QUEUED_BYTES`), so that one commit which ends them all drops none."""
+
 
 class SlowReaders:
-    """Ends the calls that `ResponseBudget` names."""
+    """Ends the calls that `ResponseBudget` or `UnreadCalls` names."""
 
     def __init__(self) -> None:
         self._closer = ConnectionCloser(0.0)
         self._limiter = LogRateLimiter(again=LOG_PERIOD, most=MAX_LOGGED_HOSTS)
 
-    def drop_reader(self, caller: Any) -> None:
-        """Reset a call. grpc.aio cannot do so, and queues a status behind the response, so its connection is closed."""
+    def drop_reader(self, caller: Any, peer: str) -> None:
+        """Reset a call. grpc.aio cannot do so, and queues a status behind the response, so its connection is closed.
+
+        `peer` was read earlier, because grpcio crashes if a call that has just ended is asked for its peer.
+        """
         if (caller := getattr(caller, "carrier", caller)) is None:
             return
-        host = unquote(caller.peer()).partition(":")[2].rpartition(":")[0]
+        host = unquote(peer).partition(":")[2].rpartition(":")[0]
         if self._limiter.should_log(host):
             get_logger().warning("dropped a slow reader", host=host)
         if hasattr(caller, "reset_call"):
             caller.reset_call()
         else:
-            self._closer.close_soon(caller.peer())
+            self._closer.close_soon(peer)
+
+
+class UnreadCalls:
+    """The calls of a listener that have ended, but whose last response has not left the process.
+
+    Small responses take no room in `ResponseBudget`, but each keeps its call in memory. Above the limit, the oldest is
+    dropped, since a client that reads has its responses within moments.
+    """
+
+    def __init__(self) -> None:
+        self._callers: OrderedDict[Any, str] = OrderedDict()  # with their peers
+        self._readers = SlowReaders()
+
+    def add(self, caller: Any) -> None:
+        """Count a call until `discard`."""
+        self._callers[caller] = caller.peer()
+        if len(self._callers) > MAX_UNREAD_CALLS:
+            # unsupervised: it only resets calls, which may be on the connection that is sending now
+            asyncio.get_running_loop().call_soon(self._drop_oldest)
+
+    def _drop_oldest(self) -> None:
+        if len(self._callers) > MAX_UNREAD_CALLS:
+            self._readers.drop_reader(*self._callers.popitem(last=False))
+
+    def discard(self, caller: Any) -> None:
+        """The call's response has left, or the call was cancelled."""
+        self._callers.pop(caller, None)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from functools import partial
 from typing import Any, Self, TypeAlias, TypeVar
 
 import grpc
@@ -21,7 +22,7 @@ from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation, ResponseBudget
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, AdmissionControl
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
-from gossip_grpc.node.server.fairness.slow_readers import SlowReaders
+from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls
 from gossip_grpc.node.server.methods import Caller, MethodTable, RpcMethod, client_of, serialize, slow_consumer_error
 from gossip_grpc.node.server.transport.statuses import STATUS, status_of
 from gossip_grpc.process.runtime.shared_timeout import SharedTimeout
@@ -92,6 +93,7 @@ class Handlers(grpc.GenericRpcHandler):
         self._cluster = cluster
         self.admission = AdmissionControl()
         self._budget = clients.responses if clients else ResponseBudget(SlowReaders().drop_reader)
+        self._unread = UnreadCalls()
         self._handlers = {method.name: self._build_handler(method) for method in methods}
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
@@ -153,8 +155,12 @@ class Handlers(grpc.GenericRpcHandler):
         if hasattr(context, "reservation"):
             context.reservation = reservation
         else:
-            _on_call_done(reservation.close)
+            _on_call_done(partial(self._end_call, reservation, context))
         return reservation
+
+    def _end_call(self, reservation: Reservation, context: Any) -> None:
+        reservation.close()
+        self._unread.discard(context)
 
     async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
         """Return the serialized response of a call that has only one."""
@@ -162,6 +168,8 @@ class Handlers(grpc.GenericRpcHandler):
         data = await self.methods.build_response(method.name, request, reservation)
         if len(data) > FREE_RESPONSE_BYTES:
             reservation.start_write(data)
+        elif not hasattr(context, "reservation"):  # the nghttp2 engine counts its calls itself, with those of batches
+            self._unread.add(context)
         self._stats.bytes_sent += len(data)
         return data
 

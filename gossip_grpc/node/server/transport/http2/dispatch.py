@@ -20,6 +20,7 @@ import grpc.aio
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
+from gossip_grpc.node.server.fairness.slow_readers import UnreadCalls
 from gossip_grpc.node.server.transport.batches import Batch, CommitWaits
 from gossip_grpc.node.server.transport.deadlines import Deadlines
 from gossip_grpc.node.server.transport.handlers import Handlers, describe_failure
@@ -63,6 +64,7 @@ class Dispatcher:
         self.deadlines: Deadlines[Stream] = Deadlines(lambda stream: stream.session.expire_call(stream))
         self.inflater = ThreadPoolExecutor(1, "decompression")
         self.stalls = StallDetector()
+        self.unread = UnreadCalls()
         self.catch_ups: Deadlines[Callable[[], None]] = Deadlines(lambda end_catch_up: end_catch_up())
         self._batches: dict[BatchKey, _ClientBatch] = {}
         self._commits = CommitWaits()

@@ -107,7 +107,7 @@ class Session:
         self.streams: dict[int, Stream] = {}
         self.is_over = False
         self._connection, self._lifetime = connection, connection.lifetime
-        self._dispatcher, self._deadlines = dispatcher, dispatcher.deadlines
+        self._dispatcher, self._deadlines, self._unread = dispatcher, dispatcher.deadlines, dispatcher.unread
         self._state = _State.AWAITING_SETTINGS
         self._routes: dict[Headers, Route] = {}
         self._unstarted: dict[Stream, None] = {}
@@ -248,6 +248,7 @@ class Session:
         if (stream := self.streams.pop(stream_id, None)) is None:  # libnghttp2 has rejected its headers
             return
         self._deadlines.discard(stream)
+        self._unread.discard(stream)
         self._still_sending.discard(stream)
         if self._catch_up_ping:
             self._unstarted.pop(stream, None)
@@ -286,8 +287,10 @@ class Session:
                     h2.send_trailers(stream_id, trailers)
         except (ngh2.StreamProtocolError, ValueError):  # the stream has been reset, and its event is yet to come
             return
-        if trailers is not None and not stream.is_half_closed:
-            self._still_sending.add(stream)
+        if trailers is not None:
+            self._unread.add(stream)
+            if not stream.is_half_closed:
+                self._still_sending.add(stream)
         self._lifetime.has_responded = True
         self._connection.flush_soon()
 
