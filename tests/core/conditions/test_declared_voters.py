@@ -102,10 +102,11 @@ def test_a_retiring_voter_stays_until_a_slow_disk_has_the_change():
     assert list_voters(world) == ["n1"]
 
 
-def test_a_retiring_voter_does_not_wait_for_a_change_that_lacks_a_quorum():
+def test_a_retirement_without_a_quorum_fails_at_once_and_the_voter_stays():
     site = f"{DECLARED.replace('cluster 3', 'cluster 4')}; at 0s disk n4 2ms"
     world = play(f"{site}; at 6s crash n1 disk; at 6s crash n2 disk; at 20s retire n3 30s", 26.0)
-    assert [host.name for host in world.live_hosts()] == ["n4"]
+    assert world.copies.outcomes == {("retire", Reason.MEMBER_UNREACHABLE): 1}
+    assert [host.name for host in world.live_hosts()] == ["n3", "n4"]
 
 
 # New addresses
