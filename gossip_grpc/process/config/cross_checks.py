@@ -25,7 +25,7 @@ from gossip_grpc.process.config.rules import (
 MAX_PREFIX_BYTES = 1_024
 """The limit on `conditional_prefixes`, which each voter announces in its member record."""
 
-MIN_ROUNDS_UNTIL_REAPED = 3
+MIN_ROUNDS_BEFORE_REAPING = 3
 """With fewer, nodes that have lost their links keep bringing a reaped member back to each other."""
 
 
@@ -58,10 +58,10 @@ def complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> 
             f"conditional_prefixes ({source('conditional_prefixes')}): got {size:,} bytes, expected at most "
             f"{MAX_PREFIX_BYTES:,}; give the site's keys a common prefix"
         )
-    if values.get("reap_after", inf) < (least := MIN_ROUNDS_UNTIL_REAPED * values.get("gossip_interval", 0)):
+    if values.get("reap_after", inf) < (least := MIN_ROUNDS_BEFORE_REAPING * values.get("gossip_interval", 0)):
         problems.append(
             f"reap_after ({source('reap_after')}): got {values['reap_after']:g}s, expected at least {least:g}s, or "
-            f"{MIN_ROUNDS_UNTIL_REAPED} times gossip_interval, so that all nodes hear of a death before any forgets it"
+            f"{MIN_ROUNDS_BEFORE_REAPING} times gossip_interval, so that all nodes hear of a death in time"
         )
     size = Tags.size(values.get("tags", {}))
     if size > (most := Limits().max_tags_bytes):
