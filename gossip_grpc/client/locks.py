@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import queue
 import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
@@ -65,14 +66,17 @@ class Hold(_BaseHold):
         super().__init__(state)
         self._client = client
         self._is_over = threading.Event()
+        # The thread starts first, because a process that cannot start one, as at its exit, could not use the lock.
+        work: queue.Queue[Callable[[], None]] = queue.Queue()
+        thread = _start_thread(lambda: work.get()())  # noqa: PLW0108 - the thread must do the waiting
         try:
             _run_steps(client, state.acquire(), time.sleep)
-            _start_thread(self._renew)
         except BaseException:
             state.is_released = True
-            if state.needs_release:
-                _start_thread(self.release).join(MAX_WITHDRAWAL_WAIT)
+            work.put(self.release)
+            thread.join(MAX_WITHDRAWAL_WAIT)
             raise
+        work.put(self._renew)
 
     def _renew(self) -> None:
         _run_steps(self._client, self._state.renew(), lambda seconds: self._is_over.wait(min(seconds, MAX_SLEEP)))
@@ -95,7 +99,8 @@ class Hold(_BaseHold):
                 _run_steps(self._client, state.release(), time.sleep)
         finally:
             if state.needs_release:
-                _start_thread(lambda: _run_steps(self._client, state.keep_releasing(), time.sleep))
+                with suppress(RuntimeError):  # without a thread the TTL ends the hold, as the log has said
+                    _start_thread(lambda: _run_steps(self._client, state.keep_releasing(), time.sleep))
 
     def __enter__(self) -> Self:
         self._enter_once()

@@ -138,6 +138,33 @@ def test_a_thread_keeps_its_hold_beyond_the_ttl_and_loses_it_in_a_partition():
             pass
 
 
+def refuse_lock_threads(monkeypatch):
+    """Act as Python 3.12 does while it exits, and any Python at the limit of threads."""
+    start = threading.Thread.start
+
+    def start_others(thread):
+        if thread.name == "gossip-lock":
+            raise RuntimeError("can't start new thread")
+        start(thread)
+
+    monkeypatch.setattr(threading.Thread, "start", start_others)
+
+
+def test_a_process_that_cannot_start_a_thread_leaves_the_lock_free(monkeypatch):
+    with blocking_cluster(1) as [node], Client(node.client_address) as client:
+        refuse_lock_threads(monkeypatch)
+        with pytest.raises(RuntimeError, match="new thread"):
+            client.lock("job")
+        assert client.get_lock("job") is None
+
+
+def test_a_failed_release_does_not_fail_the_block_for_lack_of_a_thread(monkeypatch, caplog):
+    with blocking_cluster(1) as [node], Client(node.client_address) as client, client.lock("job", ttl=3):
+        refuse_lock_threads(monkeypatch)
+        node.stop()
+    assert "may stay held" in caplog.text
+
+
 async def test_tasks_cannot_share_one_hold(nodes):
     shared = nodes[1].lock("job")
 
