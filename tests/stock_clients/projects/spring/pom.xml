@@ -6,6 +6,18 @@
     <version>3.5.6</version>
   </parent>
   <artifactId>spring</artifactId>
+  <!-- The oldest supported grpc-java. Spring Boot 4.1.0 imposes it on an application. -->
+  <dependencyManagement>
+    <dependencies>
+      <dependency>
+        <groupId>io.grpc</groupId>
+        <artifactId>grpc-bom</artifactId>
+        <version>1.80.0</version>
+        <type>pom</type>
+        <scope>import</scope>
+      </dependency>
+    </dependencies>
+  </dependencyManagement>
   <dependencies>
     <dependency>
       <groupId>org.springframework.boot</groupId>
