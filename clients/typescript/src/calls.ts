@@ -6,6 +6,7 @@ import type { Connection } from "./connection.js";
 import { GossipError, isTransient } from "./errors.js";
 import { Retry, rule } from "./gen/gossip/v1/common_pb.js";
 import { encode, type Link, type Many, type Method } from "./link.js";
+import { checkOptions } from "./options.js";
 import type { Receipt } from "./receipt.js";
 import { checkTimeout } from "./settings.js";
 import { computeBackoff, createScope } from "./waiting.js";
@@ -20,6 +21,15 @@ export interface CallOptions {
   signal?: AbortSignal;
   /** A write is added to this receipt. A call or a stub's stream sees the writes that are in it, and a wait for copies covers them. */
   receipt?: Receipt;
+}
+
+/** Accepts the options of every call, and the method's `own`. */
+export function checkCallOptions<T extends CallOptions>(options: T, ...own: (keyof T & string)[]): void {
+  checkOptions(options, ...own, "timeout", "signal", "receipt");
+  const { receipt } = options;
+  // Avoids `instanceof`, because Next.js bundles a copy of this package for pages and for routes, which share a client.
+  if (receipt !== undefined && !(typeof receipt?.add === "function" && "session" in receipt))
+    throw new TypeError("the receipt must come from `new Receipt()`");
 }
 
 export function findDeadline(connection: Connection, { timeout }: CallOptions): number {

@@ -1,6 +1,13 @@
 // A subscription that continues at another node without repeating events.
 import { timestampMs } from "@bufbuild/protobuf/wkt";
-import { type CallOptions, createTimeoutError, findDeadline, followUntilDenied, stream } from "./calls.js";
+import {
+  type CallOptions,
+  checkCallOptions,
+  createTimeoutError,
+  findDeadline,
+  followUntilDenied,
+  stream,
+} from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
 import type { Dot } from "./gen/gossip/v1/common_pb.js";
@@ -63,6 +70,7 @@ export class Subscriptions {
     const { events, awaitReady } = this.#start(topics, options);
     return Object.assign(events, {
       async ready(this: Subscription, limits: CallOptions = {}) {
+        checkCallOptions(limits);
         await awaitReady(limits);
         return this;
       },

@@ -16,6 +16,7 @@ import { type ChannelOptions, type Client, Metadata, type ServiceError, status }
 import { blamesNode, convertError, GossipError } from "./errors.js";
 import { ClusterService, type ClusterServiceWatchNodeResponse } from "./gen/gossip/v1/cluster_pb.js";
 import { Retry, rule, SyncStatus } from "./gen/gossip/v1/common_pb.js";
+import { checkFields } from "./options.js";
 import type { Identity } from "./settings.js";
 import { openChannel } from "./sockets.js";
 
@@ -259,6 +260,7 @@ export function encode<I extends DescMessage>(
   request: MessageInitShape<I>,
 ): Uint8Array {
   try {
+    checkFields(method.input, request);
     return toBinary<I>(method.input, create<I>(method.input, request));
   } catch (error) {
     throw new GossipError(

@@ -7,7 +7,7 @@ import { call, createTimeoutError } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError, isTransient } from "./errors.js";
 import { LockService, type Hold as WireHold } from "./gen/gossip/v1/lock_pb.js";
-import { checkOptionNames, LOCK_OPTIONS } from "./options.js";
+import { checkOptions } from "./options.js";
 import { createScope, pause } from "./waiting.js";
 
 /** The share of the TTL for which a hold is valid despite clocks that drift. */
@@ -175,8 +175,7 @@ export async function runLocked<T>(
   options: LockOptions,
 ): Promise<T> {
   if (typeof work !== "function") throw new TypeError("the work must be a function: lock(name, work, options)");
-  checkOptionNames(options, LOCK_OPTIONS);
-  if (typeof options !== "object") throw new TypeError(`the options must be an object, such as { ttl: ${options} }`);
+  checkOptions(options, "ttl", "value", "wait", "signal");
   const { ttl = 15_000 } = options;
   const claim = { name, holder: randomUUID(), ttl, mayHold: false };
   const hold = await acquire(connection, claim, options).catch(async (error) => {

@@ -1,6 +1,13 @@
 // A local copy of the keys with a prefix, and a watch of their changes.
 import { status } from "@grpc/grpc-js";
-import { type CallOptions, createTimeoutError, findDeadline, follow, followUntilDenied } from "./calls.js";
+import {
+  type CallOptions,
+  checkCallOptions,
+  createTimeoutError,
+  findDeadline,
+  follow,
+  followUntilDenied,
+} from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
 import { KeyValueService } from "./gen/gossip/v1/kv_pb.js";
@@ -57,6 +64,7 @@ export class Mirror {
 
   /** Waits for the first complete copy. After a timeout, the mirror keeps trying, so you can wait again. */
   async ready(options: CallOptions = {}): Promise<this> {
+    checkCallOptions(options);
     const timeout = findDeadline(this.#connection, options) - Date.now();
     await this.#changes.until(() => this.#replica.entries || this.#scope.signal.aborted, options.signal, timeout);
     if (this.#replica.entries) return this;

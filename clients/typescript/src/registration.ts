@@ -7,6 +7,7 @@ import type { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
 import { DiscoveryService, type RegistrationSchema } from "./gen/gossip/v1/discovery_pb.js";
 import type { Link } from "./link.js";
+import { checkOptions } from "./options.js";
 import { Changes, createScope } from "./waiting.js";
 import { Watchdog } from "./watchdog.js";
 
@@ -137,7 +138,9 @@ export async function register(
       });
   });
 
-  async function drain({ wait = DRAIN_WAIT } = {}) {
+  async function drain(options: { wait?: number } = {}) {
+    checkOptions(options, "wait");
+    const { wait = DRAIN_WAIT } = options;
     if (!(wait >= 0 && wait < 2 ** 31))
       throw new RangeError(`wait must be 0 to ${2 ** 31 - 1} milliseconds, not ${wait}`);
     await Promise.all([scope.signal.aborted || drainEarlier(), startDrain()]);

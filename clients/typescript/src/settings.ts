@@ -5,6 +5,7 @@ import { hostname } from "node:os";
 import { basename } from "node:path";
 import { type ChannelCredentials, credentials } from "@grpc/grpc-js";
 import { version } from "./gen/version.js";
+import { checkOptions } from "./options.js";
 
 /** The paths of PEM files. If one changes, the client moves to a new connection within seconds. */
 export interface TlsOptions {
@@ -56,6 +57,8 @@ export class Settings {
   #files = "";
 
   constructor(options: ClientOptions) {
+    checkOptions(options, "address", "tls", "token", "tokenFile", "insecure", "zone", "timeout", "name", "logger");
+    if (options.tls) checkOptions(options.tls, "caFile", "certFile", "keyFile", "serverName");
     const address = options.address ?? readVariable("ADDRESS") ?? "127.0.0.1";
     const tls = options.tls ?? readTlsVariables();
     this.addresses = [address].flat().flatMap((list) => parseAddresses(list, Boolean(tls)));

@@ -4,6 +4,7 @@ import { durationFromMs, timestampMs } from "@bufbuild/protobuf/wkt";
 import type { Dot } from "./gen/gossip/v1/common_pb.js";
 import type { Entry as WireEntry } from "./gen/gossip/v1/kv_pb.js";
 import type { LockInfo } from "./locks.js";
+import { isRecord } from "./options.js";
 import { decodeValue, encodeValue, type Value } from "./values.js";
 
 /** A key's value, with the ID of the write that has set it. */
@@ -65,9 +66,7 @@ export function describePut(key: string, value: Value, options: { ttl?: number }
   return { key, value: encodeValue(value), ttl: encodeTtl(options) };
 }
 
-export function encodeTtl(options: { ttl?: number }) {
-  if (typeof options !== "object") throw new TypeError(`the options must be an object, such as { ttl: ${options} }`);
-  const { ttl } = options;
+export function encodeTtl({ ttl }: { ttl?: number }) {
   if (ttl !== undefined && !(ttl >= 1))
     throw new RangeError(`ttl is ${ttl} ms; give at least 1, or omit it for a value that never expires`);
   return ttl === undefined ? undefined : durationFromMs(Math.ceil(ttl));
@@ -87,6 +86,6 @@ export function checkKeys(name: string, keys: readonly string[]): string[] {
 /** Rejects everything else, because a promise that was not awaited would read as no conditions. */
 function listPairs<T>(name: string, pairs: ByKey<T>): [string, T][] {
   if (isMap(pairs)) return [...(pairs as ReadonlyMap<string, T>)];
-  if (Object.prototype.toString.call(pairs) === "[object Object]") return Object.entries(pairs);
+  if (isRecord(pairs)) return Object.entries(pairs);
   throw new TypeError(`${name} must be an object or a Map, by key`);
 }

@@ -557,8 +557,78 @@ test("a misspelled option is rejected before anything is written", async () => {
     () => client.create("misspelled", "v", { ex: 1 }),
     () => client.update("misspelled", () => "v", { TTL: 1000 }),
     () => client.get("misspelled", { linearisable: true }),
+    () => client.list("misspelled", { linearizable: true }).next(),
+    () => client.waitForCopies({ receipt: new Receipt(), copies: 2 }),
     () => client.lock("misspelled", () => client.put("misspelled", "v"), { timeout: 1000 }),
   ];
   for (const call of calls) await assert.rejects(call, { name: "TypeError", message: /is unknown; the options are/ });
-  assert.equal(await client.get("misspelled", { ttl: 1000 }), undefined);
+  assert.equal(await client.get("misspelled"), undefined);
+});
+
+test("every method rejects an option that it would ignore", async () => {
+  const key = "ignored";
+  const registration = await client.register({ service: "drained", port: 80 });
+  const [mirror, subscription] = [client.mirror(key), client.subscribe(key)];
+  const methods = {
+    apply: (options) => client.apply({ put: { [key]: "v" } }, options),
+    add: (options) => client.add(key, 1, options),
+    browse: (options) => client.browse(key, options).next(),
+    delete: (options) => client.delete(key, options),
+    get: (options) => client.get(key, options),
+    getCounter: (options) => client.getCounter(key, options),
+    getMany: (options) => client.getMany([key], options),
+    list: (options) => client.list(key, options).next(),
+    mirror: (options) => client.mirror(key, options),
+    publish: (options) => client.publish(key, "v", options),
+    register: (options) => client.register({ service: key, port: 80 }, options),
+    resolve: (options) => client.resolve(key, options),
+    stub: (options) => client.stub(KeyValueService).getMany({ keys: [key] }, options),
+    subscribe: (options) => client.subscribe(key, options),
+    watch: (options) => client.watch(key, options),
+    watchLock: (options) => client.watchLock(key, options),
+    watchService: (options) => client.watchService(key, options),
+  };
+  const testedElsewhere = ["constructor", "close", "put", "create", "update", "lock", "waitForCopies"];
+  assert.deepEqual(
+    [...Object.keys(methods), ...testedElsewhere].sort(),
+    Object.getOwnPropertyNames(Client.prototype).sort(),
+  );
+  const others = [
+    (options) => new Client(options).close(),
+    (options) => new Client({ tls: options }).close(),
+    (options) => client.stub(KeyValueService).watch({ prefix: key }, options),
+    (options) => registration.drain(options),
+    (options) => mirror.ready(options),
+    (options) => subscription.ready(options),
+  ];
+  for (const call of [...Object.values(methods), ...others]) {
+    for (const options of [{ ttl: 1000 }, 1000, "127.0.0.1:1", () => {}, AbortSignal.abort()])
+      await assert.rejects(async () => call(options), /ttl is unknown|options must be an object/, `${call}`);
+  }
+  assert.equal(await client.get(key), undefined);
+  registration.close();
+  mirror.close();
+  await subscription.return();
+});
+
+test("a request is rejected if protobuf would drop or mangle a field", async () => {
+  const [key, value] = ["mangled", { kind: { case: "text", value: "v" } }];
+  const [kv, instance] = [client.stub(KeyValueService), { service: key, port: 80 }];
+  const calls = [
+    [() => kv.put({ key, value, ttlMs: 1000 }), /ttlMs is unknown/],
+    [() => kv.put({ key, value: { kind: { case: "string", value: "v" } } }), /one of the cases/],
+    [() => kv.apply({ condition: [{ key }], puts: [{ key, value }] }), /condition is unknown/],
+    [() => kv.apply({ puts: [{ key, value, expires: 1 }] }), /expires is unknown/],
+    [() => kv.putMany([{ entries: [{ key, value, ttlMs: 1000 }] }]), /ttlMs is unknown/],
+    [() => kv.list({ prefx: key }), /prefx is unknown/],
+    [() => client.register({ ...instance, healthCheck: { target: "tcp://" } }), /healthCheck is unknown/],
+    [() => client.register({ ...instance, check: "tcp://" }), /Check must be an object/],
+    [() => client.register({ ...instance, tags: "v2" }), /tags must be an array/],
+    [() => client.resolve(key, { tags: { version: "2" } }), /tags must be an array/],
+    [() => client.watchService(key, { tags: "v2" }).next(), /tags must be an array/],
+    [() => client.stub(QueryService).ask({ name: key, tags: "web" }).next(), /tags must be an object/],
+  ];
+  for (const [call, message] of calls) await assert.rejects(call, { code: status.INVALID_ARGUMENT, message });
+  assert.equal(await client.get(key), undefined);
+  assert.deepEqual(await client.resolve(key), []);
 });
