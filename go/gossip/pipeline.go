@@ -35,6 +35,10 @@ const (
 	// A message costs a node as much as many calls, so queued calls may wait for others: for the response to a message
 	// that is no smaller than the queue, and then for its callers to call again. A lone caller never waits.
 	batchDelay, returnDelay = 10 * time.Millisecond, 2 * time.Millisecond
+
+	// A busy node reads few messages a second, and a call's timeout starts only then. Many small messages would outlast
+	// their callers unnoticed, so the pause between them grows with each one that the node may not have read.
+	minBacklog, backlogDelay, maxBacklogDelay = 8, 2 * time.Millisecond, 100 * time.Millisecond
 )
 
 var errNotSent = errors.New("the call was not sent")
@@ -65,6 +69,9 @@ type callStream struct {
 	queue     []*pipelinedCall
 	sent      map[uint64]*pipelinedCall
 	cancelled []uint64
+
+	unread        []uint64  // the first ID of each message after the newest one with a response
+	lastMessageAt time.Time // also of one that only cancels calls
 
 	lastSentAt  time.Time
 	lastFirstID uint64 // of the last message
@@ -269,6 +276,9 @@ func (s *callStream) deliver(answers []*gossipv1.PipelinedAnswer, now time.Time)
 		s.returning, s.returnBy = 0, now.Add(returnDelay)
 	}
 	for _, answer := range answers {
+		for len(s.unread) > 0 && s.unread[0] <= answer.Id {
+			s.unread = s.unread[1:]
+		}
 		if call := s.sent[answer.Id]; call != nil {
 			delete(s.sent, answer.Id)
 			if s.returning++; answer.Id >= s.lastFirstID {
@@ -311,6 +321,11 @@ func (p *pipeline) send(ctx context.Context, stream gossipv1.PipelineService_Cal
 
 // takeRequest returns the next message if one is due, or else for how long the queued calls wait.
 func (s *callStream) takeRequest(now time.Time) (*gossipv1.PipelineServiceCallRequest, time.Duration) {
+	if unread := len(s.unread); unread >= minBacklog && len(s.queue) < maxCallsPerMessage && !s.isClosing {
+		if pause := min(time.Duration(unread)*backlogDelay, maxBacklogDelay) - now.Sub(s.lastMessageAt); pause > 0 {
+			return nil, pause
+		}
+	}
 	if len(s.queue) < maxCallsPerMessage && len(s.cancelled) == 0 {
 		switch {
 		case len(s.queue) == 0:
@@ -326,6 +341,7 @@ func (s *callStream) takeRequest(now time.Time) (*gossipv1.PipelineServiceCallRe
 	count := min(len(s.queue), maxCallsPerMessage)
 	if count > 0 {
 		s.lastSentAt, s.lastFirstID, s.lastOpen = now, s.queue[0].Id, count
+		s.unread = append(s.unread, s.lastFirstID)
 	}
 	for _, call := range s.queue[:count] {
 		if !call.deadline.IsZero() { // rounded up, so that the node never gives up before the caller
@@ -334,6 +350,6 @@ func (s *callStream) takeRequest(now time.Time) (*gossipv1.PipelineServiceCallRe
 		call.peer, s.sent[call.Id] = s.peer, call
 		request.Calls = append(request.Calls, call.PipelinedCall)
 	}
-	s.queue, s.cancelled = slices.Delete(s.queue, 0, count), nil
+	s.queue, s.cancelled, s.lastMessageAt = slices.Delete(s.queue, 0, count), nil, now
 	return request, 0
 }

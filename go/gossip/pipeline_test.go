@@ -39,6 +39,32 @@ func simulateCallers(callers, blocked int) (size int, longestWait time.Duration)
 	return size, longestWait
 }
 
+func TestCallsDoNotQueueUpAtANodeThatReadsFewMessages(t *testing.T) {
+	type message struct {
+		*gossipv1.PipelineServiceCallRequest
+		sentAt time.Time
+	}
+	s, now := &callStream{sent: map[uint64]*pipelinedCall{}}, time.Unix(0, 0)
+	var unread []message
+	var longestWait time.Duration
+	for step := range 2000 { // a call in each millisecond, and the node reads a message in every 20th
+		now = now.Add(time.Millisecond)
+		s.add(&pipelinedCall{PipelinedCall: new(gossipv1.PipelinedCall), done: make(chan struct{})}, 0)
+		if request, _ := s.takeRequest(now); request != nil {
+			unread = append(unread, message{request, now})
+		}
+		if step%20 == 0 && len(unread) > 0 {
+			for _, call := range unread[0].Calls {
+				s.deliver([]*gossipv1.PipelinedAnswer{{Id: call.Id}}, now)
+			}
+			longestWait, unread = max(longestWait, now.Sub(unread[0].sentAt)), unread[1:]
+		}
+	}
+	if longestWait == 0 || longestWait > 250*time.Millisecond {
+		t.Error("a message was unread for", longestWait)
+	}
+}
+
 func TestBusyCallersShareOneMessageAndALoneCallerNeverWaits(t *testing.T) {
 	for _, blocked := range []int{0, 5} {
 		if size, wait := simulateCallers(32, blocked); size != 32 || wait > batchDelay+returnDelay {
