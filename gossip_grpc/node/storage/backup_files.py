@@ -16,8 +16,8 @@ from gossip_grpc.common.input_files import rewind_stream
 from gossip_grpc.common.platforms.files import sqlite_uri
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import files, schema
-from gossip_grpc.node.storage.checkpoints import has_log_marker
 from gossip_grpc.node.storage.log_frames import verify_log
+from gossip_grpc.node.storage.log_marker import MIN_PAGE_BYTES, has_frames, is_complete_copy, is_without_log
 from gossip_grpc.node.storage.promises import read_promise
 from gossip_grpc.node.storage.schema import Head
 
@@ -28,32 +28,22 @@ _DAMAGED_BACKUP_ADVICE = "copy the backup again, or use another one"
 
 _SQLITE_MAGIC = b"SQLite format 3\x00"
 _HEADER_BYTES = 100
-_JOURNAL_MODE_BYTE, _APPLICATION_ID_BYTES = slice(18, 19), slice(68, 72)
-"""Fields of SQLite's header. The first is 2 in a node's own database, and 1 in a backup."""
-
-_SCHEMA_VERSION_BYTES = slice(40, 44)
-COPIED_SCHEMA_VERSION = 1
-"""SQLite's count of schema changes in a new file from `sqlite3 .backup`, which otherwise looks like a bare state.db."""
-
-_LOG_MAGIC, _LOG_HEADER_BYTES = b"\x37\x7f\x06", 32
+_APPLICATION_ID_BYTES = slice(68, 72)
 
 _COPY_BYTES = 1 << 20
-
-_MIN_PAGE_BYTES = 512
-"""SQLite's smallest page size. The size of every intact database is a multiple of it."""
 
 
 def check_backup(backup: Path, name: str) -> Head:
     """Like `files.check_database`, but errors give advice for a backup instead of a node's own database."""
     # This comes first, because such a log can also make the database look damaged.
-    if _has_frames(log := files.wal_path(backup)) and _is_newer_than_log(backup):
+    if has_frames(log := files.wal_path(backup)) and _is_newer_than_log(backup):
         raise ConfigError(
             f"{name}: {log} is from an earlier copy than {backup}, and would undo later writes. Copy both files again, "
             "or move the log away if the original has none"
         )
     try:
         head = files.check_database(backup, name)
-        if backup.stat().st_size % _MIN_PAGE_BYTES:  # SQLite pads the last page with zeros
+        if backup.stat().st_size % MIN_PAGE_BYTES:  # SQLite pads the last page with zeros
             raise files.unreadable_error(name, backup, "it is truncated")
     except ConfigError as error:
         if program := _detect_compression(backup):
@@ -70,9 +60,7 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
     Raises:
         ConfigError: it has, and `allow_missing` is false; or the log is damaged.
     """
-    with database.open("rb") as file:
-        header = file.read(_HEADER_BYTES)
-    has_log = _has_frames(log := files.wal_path(database))
+    has_log = has_frames(log := files.wal_path(database))
     try:
         verify_log(log)
     except ValueError as error:
@@ -84,13 +72,12 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
         ) from error
     if has_log and files.has_lost_commits(database):  # no error, since a copy can cause this too
         return f"{label} lacks its last writes: its log is damaged, or was copied before they were made"
-    if header[_JOURNAL_MODE_BYTE] != b"\x02" or has_log:
+    if not is_without_log(database, log):
         return ""
     with contextlib.closing(files.connect_to_read(database)) as connection:
-        is_complete_copy = has_log_marker(connection)
-    is_complete_copy |= int.from_bytes(header[_SCHEMA_VERSION_BYTES]) == COPIED_SCHEMA_VERSION
+        is_complete = is_complete_copy(connection)
     # A node's first commit reserves sequences, so without any the database has not even that commit.
-    if not (is_complete_copy or (head.closed and head.sequence_reserve)):
+    if not (is_complete or (head.closed and head.sequence_reserve)):
         if allow_missing:
             return f"{label} lacks the writes that were in its log"
         raise ConfigError(
@@ -105,15 +92,6 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
         f"{label} is a node's {files.DATABASE} without a log. If its directory has a {files.DATABASE}-wal, the latest "
         "writes are missing; start again with both files"
     )
-
-
-def _has_frames(log: Path) -> bool:
-    """Whether a log has any contents. A program that merely looks at a database can leave an empty one."""
-    if not log.is_file():
-        return False
-    with log.open("rb") as file:
-        start = file.read(_LOG_HEADER_BYTES + _MIN_PAGE_BYTES)
-    return start.startswith(_LOG_MAGIC) and len(start) == _LOG_HEADER_BYTES + _MIN_PAGE_BYTES
 
 
 def _is_newer_than_log(database: Path) -> bool:
@@ -148,12 +126,6 @@ def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
         f"{label} has a vote, but no outcome, for writes to {', '.join(map(repr, keys))}. These writes are left "
         "out, although they may have been acknowledged. Prefer the database of the deciding member, or check these keys"
     )
-
-
-def mark_in_use(connection: sqlite3.Connection) -> None:
-    """Keep `check_log` from taking a node's database for the copy that it once was."""
-    if connection.execute("PRAGMA schema_version").fetchone()[0] == COPIED_SCHEMA_VERSION:
-        connection.execute(f"PRAGMA schema_version = {COPIED_SCHEMA_VERSION + 1}")
 
 
 def _detect_compression(path: Path) -> str | None:

@@ -18,7 +18,6 @@ from gossip_grpc.core.model.records import Kind, Origin
 from gossip_grpc.errors import ConfigError, LocalError, Reason
 from gossip_grpc.node.storage import files, schema
 from gossip_grpc.node.storage.backup_files import (
-    COPIED_SCHEMA_VERSION,
     check_backup,
     check_log,
     copy_with_log,
@@ -26,7 +25,7 @@ from gossip_grpc.node.storage.backup_files import (
     open_backup,
     unpack_stream,
 )
-from gossip_grpc.node.storage.checkpoints import remove_log_marker
+from gossip_grpc.node.storage.log_marker import COPIED_SCHEMA_VERSION, remove_log_marker
 from gossip_grpc.node.storage.record_rows import insert_records
 from gossip_grpc.node.storage.restore_marker import claim_directory
 from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
@@ -161,7 +160,8 @@ def check_directory(directory: Path, cluster: str, node_id: str) -> None:
     database = directory / files.DATABASE
     if os.access(database, os.R_OK):
         files.check_last_commits(database, "data_dir")
-        files.check_database(database, "data_dir", cluster=cluster, node_id=node_id)
+        head = files.check_database(database, "data_dir", cluster=cluster, node_id=node_id)
+        files.check_log_present(database, "data_dir", head)
 
 
 def restore(
@@ -268,7 +268,7 @@ def inspect(path: Path) -> DatabaseSummary:
     database = database_of(path)
     if path.is_dir():
         files.check_last_commits(database, "DATA-DIR")
-        files.check_database(database, "DATA-DIR")
+        files.check_log_present(database, "DATA-DIR", files.check_database(database, "DATA-DIR"))
     else:
         check_backup(database, "DATA-DIR")
     with contextlib.closing(files.connect_to_read(database)) as connection:

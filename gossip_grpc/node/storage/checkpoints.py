@@ -15,6 +15,7 @@ import sqlite3
 from contextlib import suppress
 
 from gossip_grpc.node.storage.files import Directory
+from gossip_grpc.node.storage.log_marker import remove_log_marker, write_log_marker
 
 CHECKPOINT_BYTES = 4 << 20
 """The size of the write-ahead log that triggers a checkpoint."""
@@ -53,22 +54,3 @@ class Checkpoints:
             write_log_marker(self._connection)
             size = self._directory.log.stat().st_size  # a reader, such as a backup, keeps the log from starting over
             self._due_bytes = CHECKPOINT_BYTES + (size if size > CHECKPOINT_BYTES else 0)
-
-
-def has_log_marker(connection: sqlite3.Connection) -> bool:
-    meta = dict(connection.execute("SELECT name, value FROM meta"))
-    return "includes_log" in meta and meta["includes_log"] == meta.get("sequence_reserve")
-
-
-def write_log_marker(connection: sqlite3.Connection) -> None:
-    """Call this again when the sequence reserve changes.
-
-    After a crash and a rollback, an older release merges the marker into `state.db`. Its start also raises the reserve,
-    which invalidates the marker.
-    """
-    connection.execute("REPLACE INTO meta SELECT 'includes_log', value FROM meta WHERE name = 'sequence_reserve'")
-
-
-def remove_log_marker(connection: sqlite3.Connection) -> None:
-    """Also call this on a database that an older release may run on, because that release would keep the marker."""
-    connection.execute("DELETE FROM meta WHERE name = 'includes_log'")

@@ -22,6 +22,7 @@ from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError, NotNowError
 from gossip_grpc.node.storage import integrity, schema
 from gossip_grpc.node.storage.log_frames import lacks_commits, verify_log
+from gossip_grpc.node.storage.log_marker import is_complete_copy, is_without_log, write_log_marker
 from gossip_grpc.node.storage.schema import Head
 from gossip_grpc.process.runtime.directories import LockDescriptor
 from gossip_grpc.process.runtime.logs import get_logger
@@ -164,10 +165,14 @@ class Directory:
             check_last_commits(self.database, "data_dir")
             # The node verifies the records while it loads them, which saves reading them twice.
             head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id, records=False)
+            check_log_present(self.database, "data_dir", head)
             _update_layout(self.database)
             connection = connect(self.database)
             with _closed_on_failure(connection):
                 former = schema.migrate(connection)
+                if not head.closed:  # if this start fails, SQLite merges the log, which may have had no marker
+                    with contextlib.suppress(sqlite3.Error):
+                        write_log_marker(connection)
                 integrity.seal(connection)
                 if (head.cluster, head.node_id) != (cluster, node_id):
                     connection.execute("BEGIN IMMEDIATE")
@@ -377,6 +382,26 @@ def check_last_commits(database: Path, name: str) -> None:
     if is_damaged:
         problem = "its log has lost acknowledged writes; `gossip-grpc restore` can copy the earlier ones from it"
         raise unreadable_error(name, database, problem)
+
+
+def check_log_present(database: Path, name: str, head: Head) -> None:
+    """Raise ConfigError if a killed node's database has lost its whole log. Safe while a node is running."""
+    log = wal_path(database)
+    try:
+        if head.closed or head.restored or not is_without_log(database, log):
+            return
+        with contextlib.closing(connect_to_read(database)) as connection:
+            if not integrity.is_sealed(connection):  # an older release may have merged its log without a marker
+                return
+            if is_complete_copy(connection) or schema.read_head(connection).closed:  # it may have stopped meanwhile
+                return
+    except (OSError, sqlite3.Error) as error:
+        raise NotNowError(f"{name}: {describe_path_error(database, error)}") from error
+    raise UnusableDatabaseError.create(
+        f"{name}: {database} lacks its last writes, because {log.name} is missing or empty",
+        "put that log back, move the database away so that the node syncs its state from its peers, or copy the "
+        "earlier writes with `gossip-grpc restore --without-log`",
+    )
 
 
 def check_database(

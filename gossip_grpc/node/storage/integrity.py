@@ -29,7 +29,7 @@ _LOG_MARKER = "includes_log"  # checkpoints.py compares it with a row that has a
 
 def verify_metadata(connection: sqlite3.Connection) -> None:
     """Verify the tables `meta` and `origins`. Raises ValueError if a row is damaged."""
-    if not _is_sealed(connection):
+    if not is_sealed(connection):
         return
     meta = dict(connection.execute("SELECT name, value FROM meta"))
     meta.pop(_LOG_MARKER, None)
@@ -45,16 +45,16 @@ def verify_metadata(connection: sqlite3.Connection) -> None:
 
 def verify_records(connection: sqlite3.Connection) -> None:
     """Verify the table `records`. Raises ValueError if a row is damaged."""
-    if not (is_sealed := _is_sealed(connection)) and not _has_checksum_column(connection):
+    if not (sealed := is_sealed(connection)) and not _has_checksum_column(connection):
         return
-    rows = connection.execute(f"{schema.SELECT_CHECKED_RECORDS} {'' if is_sealed else 'WHERE checksum NOT NULL'}")
+    rows = connection.execute(f"{schema.SELECT_CHECKED_RECORDS} {'' if sealed else 'WHERE checksum NOT NULL'}")
     while batch := rows.fetchmany(READ_BATCH_SIZE):
         verify_batch(batch)
 
 
 def seal(connection: sqlite3.Connection) -> None:
     """Give every row of a database in the current format a checksum. After a crash, the next call continues."""
-    if _is_sealed(connection):
+    if is_sealed(connection):
         return
     with connection:
         connection.execute("BEGIN IMMEDIATE")
@@ -93,7 +93,8 @@ def _seal_metadata(connection: sqlite3.Connection) -> None:
     schema.write_head(connection, schema.read_head(connection))
 
 
-def _is_sealed(connection: sqlite3.Connection) -> bool:
+def is_sealed(connection: sqlite3.Connection) -> bool:
+    """Whether every row has a checksum, and no release without them has written since."""
     return connection.execute("SELECT 1 FROM meta WHERE name = ?", (_UNSEALED_ROW,)).fetchone() is None
 
 

@@ -40,11 +40,11 @@ from gossip_grpc.core.model.voters import Voters
 from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
 from gossip_grpc.node.storage import backups, files, record_rows, schema
-from gossip_grpc.node.storage.backup_files import mark_in_use
-from gossip_grpc.node.storage.checkpoints import Checkpoints, remove_log_marker, write_log_marker
+from gossip_grpc.node.storage.checkpoints import Checkpoints
 from gossip_grpc.node.storage.confirmations import read_confirmations, write_confirmations
 from gossip_grpc.node.storage.files import Directory
 from gossip_grpc.node.storage.group_commit import GroupCommit
+from gossip_grpc.node.storage.log_marker import mark_in_use, remove_log_marker, write_log_marker
 from gossip_grpc.node.storage.promises import add_promise, read_promise, write_held_records
 from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.node.storage.share_rows import ShareRows, count_rows

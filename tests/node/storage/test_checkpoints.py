@@ -10,7 +10,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import backups, schema, writer
-from gossip_grpc.node.storage.checkpoints import has_log_marker
+from gossip_grpc.node.storage.log_marker import has_log_marker
 from tests.support.nodes import config
 
 

@@ -17,8 +17,9 @@ from gossip_grpc.node.storage import backups, files, integrity, log_frames
 from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
 from gossip_grpc.node.storage.confirmations import write_confirmations
 from gossip_grpc.node.storage.journal import Journal, JournalError, Row, Selection
+from gossip_grpc.node.storage.log_marker import remove_log_marker
 from gossip_grpc.node.storage.writer import Storage
-from tests.support.nodes import config
+from tests.support.nodes import config, copy_running_directory
 from tests.support.processes import DEADLINE
 
 FLIPS = [40, pytest.param(1_500, marks=pytest.mark.long)]
@@ -161,6 +162,36 @@ async def test_reading_a_directory_neither_overlooks_nor_hides_a_lost_commit(kil
         backups.check_directory(directory, "default", "a")
     with pytest.raises(ConfigError, match="has lost acknowledged writes"):
         backups.inspect(directory)
+
+
+@pytest.mark.parametrize("left", [None, b""], ids=["deleted", "emptied"])
+async def test_a_killed_node_does_not_start_without_its_log(stored, left):
+    directory = stored / "killed"
+    log = files.wal_path(directory / files.DATABASE)
+    content = log.read_bytes()
+    log.unlink() if left is None else log.write_bytes(left)
+    with pytest.raises(ConfigError, match="lacks its last writes"):
+        await load(directory)
+    with pytest.raises(ConfigError, match="lacks its last writes"):
+        backups.check_directory(directory, "default", "a")
+    with pytest.raises(ConfigError, match="lacks its last writes"):
+        backups.inspect(directory)
+    backups.restore(directory / files.DATABASE, stored / "new", allow_missing_log=True)
+    for _ in range(2):
+        await load(stored / "new")
+    log.write_bytes(content)
+    async with Node(config("a", data_dir=str(directory))) as node:
+        assert (await node.kv.get("key/1")).value == "account 1"
+
+
+async def test_a_start_that_fails_after_a_kill_during_a_checkpoint_can_be_repeated(stored):
+    with closing(files.connect(stored / "killed" / files.DATABASE)) as connection:
+        remove_log_marker(connection)
+        copy_running_directory(stored / "killed", stored / "unmarked")
+    await load(stored / "unmarked")
+    assert not files.wal_path(stored / "unmarked" / files.DATABASE).exists()
+    async with Node(config("a", data_dir=str(stored / "unmarked"))) as node:
+        assert (await node.kv.get("key/1")).value == "account 1"
 
 
 async def test_a_node_starts_after_a_torn_commit_with_any_index_that_a_crash_can_leave(killed):
