@@ -16,6 +16,9 @@ if TYPE_CHECKING:
 _PROBED_KEYS = 99
 """One less than an Apply may have."""
 
+_MAX_TOMBSTONE_BYTES = 1_500
+"""More than the memory of a deleted key, however long."""
+
 
 def read_limits(status: Status) -> Limits:
     """Return a node's limits on keys and values."""
@@ -24,19 +27,29 @@ def read_limits(status: Status) -> Limits:
     return Limits(**{name: status.limits[name].limit for name in ("max_key_bytes", "max_value_bytes")})
 
 
-def check_capacity(status: Status, new_keys: int, added_bytes: int) -> None:
-    """Exit if a node cannot store so many more keys and bytes of values, and warn if that is uncertain."""
+def check_capacity(status: Status, new_keys: int, added_bytes: int, key_bytes: int = 0) -> None:
+    """Exit if a node cannot store so many more keys and bytes of values, and warn if that is uncertain.
+
+    Args:
+        key_bytes: the memory that the keys add besides their values.
+    """
     from gossip_grpc.core.replica.usage import BYTES_PER_RECORD  # noqa: PLC0415 - heavy; see base.py
 
     if status.storage.error:
         fail(f"the real run would fail, because the disk of {status.node_id} is failing: {status.storage.error}")
-    if (use := status.limits.get("max_data_bytes")) and added_bytes > max(use.limit - (use.used or 0), 0):
-        warn(f"the real run may fail, because it needs {added_bytes:,} more bytes, and max_data_bytes leaves fewer")
-    use, needed = status.limits["max_records"], new_keys + max(added_bytes, 0) // BYTES_PER_RECORD
-    free = max(use.limit - (use.used or 0), 0)
-    problem = f"it needs up to {needed:,} more records, and max_records leaves {free:,}"
     # A key may take the place of its own tombstone, and rate limits give way to other data.
-    reusable = min(new_keys, status.tombstones) + (status.usage["windows"].records if "windows" in status.usage else 0)
+    windows = status.usage.get("windows")
+    reusable = min(new_keys, status.tombstones) + (windows.records if windows else 0)
+    _check_limit(status, "max_records", "records", new_keys + max(added_bytes, 0) // BYTES_PER_RECORD, reusable)
+    reusable = status.tombstones * _MAX_TOMBSTONE_BYTES + (windows.memory_bytes if windows else 0)
+    _check_limit(status, "max_data_bytes", "bytes", added_bytes + key_bytes, reusable)
+
+
+def _check_limit(status: Status, name: str, unit: str, needed: int, reusable: int) -> None:
+    if (use := status.limits.get(name)) is None:
+        return
+    free = max(use.limit - (use.used or 0), 0)
+    problem = f"it needs up to {needed:,} more {unit}, and {name} leaves {free:,}"
     if needed - reusable > free:
         fail(f"the real run would fail, because {problem}")
     if needed > free:

@@ -189,6 +189,19 @@ BAD_ENTRIES = {
 }
 
 
+@pytest.mark.parametrize(
+    ("count", "entry", "code"),
+    [(2_000, {}, 0), (3_500, {}, 4), (1_500, {"ttl": 3600}, 4), (300, {"value": "x" * 4_000}, 4)],
+)
+async def test_a_dry_run_fails_if_the_entries_exceed_max_data_bytes(random, count, entry, code):
+    numbers = range(count + random.randrange(100))
+    given = "\n".join(json.dumps({"key": f"k{number}", "value": "v"} | entry) for number in numbers).encode()
+    async with Node(config(max_data_bytes=1 << 20)) as node:
+        for arguments in (["--dry-run"], [], ["--dry-run"]):
+            done = await command(node, "load", "-", *arguments, given=given)
+            assert (done.exit_code, "max_data_bytes" in done.stderr) == (code, bool(code))
+
+
 @pytest.mark.parametrize("fault", BAD_ENTRIES)
 async def test_a_load_is_whole_or_fails_as_its_dry_run_does(random, fault):
     entries = [

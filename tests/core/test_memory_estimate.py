@@ -12,7 +12,7 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.rings import ring_key
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Window
-from gossip_grpc.core.replica.usage import DataType
+from gossip_grpc.core.replica.usage import DataType, estimate_key_bytes
 from tests.core.test_short_lived import DAY, UNIX, run_until, start, sync
 from tests.support.samples import B
 
@@ -72,3 +72,10 @@ def test_the_estimate_returns_to_zero_when_the_data_has_expired() -> None:
     assert estimate(engine, DataType.RECEIPTS) > 1_500
     run_until(engine, 120.0)
     assert estimate(engine) == 0
+
+
+@pytest.mark.parametrize("ttl", [0, DAY_MS])
+def test_the_memory_of_a_key_can_be_predicted(ttl: int) -> None:
+    engine = start()
+    engine.writes.put("some/key", "", 0.0, ttl=ttl)
+    assert estimate(engine, DataType.KEYS) == estimate_key_bytes("some/key", has_ttl=bool(ttl))

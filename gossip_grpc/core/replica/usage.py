@@ -182,6 +182,11 @@ class Usage:
         return usage
 
 
+def estimate_key_bytes(key: str, *, has_ttl: bool) -> int:
+    """The memory that a key takes besides its value."""
+    return len(key) + _RECORD_OVERHEAD[DataType.KEYS] + has_ttl * _TTL_BYTES[Kind.REGISTER]
+
+
 def data_type_of(kind: Kind, slot: object, content: object) -> DataType:
     """The data type of a record."""
     data_type = _TYPE_OF_KIND[kind]
