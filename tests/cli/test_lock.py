@@ -50,6 +50,11 @@ def test_a_taken_lock_gives_7_and_names_its_holder(nodes):
         assert "the other one" in run(nodes[0], "locks")[1]
 
 
+def test_a_lock_without_a_value_is_listed_with_an_empty_cell(nodes):
+    with nodes[0].lock("job"):
+        assert run(nodes[0], "locks")[1].split()[-1] == "-"
+
+
 def test_a_missing_command_frees_the_lock(nodes):
     code, _, errors = run(nodes[0], "lock", "job", "--", "no-such-command")
     assert (code, "cannot be run" in errors, nodes[0].get_lock("job")) == (2, True, None)
