@@ -8,7 +8,8 @@ A *retirement* has two rounds, each of which waits until another member holds al
 | final | rejects writes, and confirms no more copies | with a confirmation, and the node leaves                  |
 
 The bulk round starts again after `FINAL_ROUND_TIMEOUT`, or as soon as the members that confirmed it have gone. A
-voter stays if the site's conditional writes would stop without it, because a retired disk never votes again.
+voter stays if the site's conditional writes would stop without it, because a retired disk never votes again. So each
+round also waits for a majority of the voters that stay, since the failure detector may not have noticed a crash yet.
 
 Two nodes in their final rounds must not rely on each other, nor block each other. So the one with the greater ID
 returns to its bulk round, which discards its confirmations, and then confirms the other's data.
@@ -52,6 +53,8 @@ class Retirement:
 
     def advance(self, now: float) -> list[Copy] | None:
         """Return the copies when the node may leave. It must begin to leave before the next input of its engine."""
+        if self._wait.counted:
+            self._check_voters(now)
         if now >= self._round_end:
             self.start_round(now, is_final=False)
         copies = self._wait.advance(now)
@@ -60,13 +63,6 @@ class Retirement:
             copies = self._wait.advance(now)
         if copies is None:
             return None
-        if absent := self._engine.conditions.rules.list_needed_for_retirement():
-            raise LocalError(
-                "the node keeps running, because its site would lose the majority of its voters while "
-                f"{', '.join(absent)} cannot vote. First start each, or run `gossip-grpc members forget NODE` for one "
-                "that is permanently lost",
-                reason=Reason.MEMBER_UNREACHABLE,
-            )
         if self.is_final and self._was_deciding:
             self.start_round(now, is_final=True)
             return self._wait.advance(now)
@@ -79,6 +75,18 @@ class Retirement:
         self.start_round(now, is_final=True)
         return self._wait.advance(now)
 
+    def _check_voters(self, now: float) -> None:
+        """Raise LocalError if a round would wait in vain for the voters that stay."""
+        rules = self._engine.conditions.rules
+        present = self._wait.copies if now >= self._deadline else rules.view.running
+        if absent := rules.list_needed_for_retirement(present):
+            raise LocalError(
+                "the node keeps running, because its site would lose the majority of its voters while "
+                f"{', '.join(absent)} cannot vote. First start each, or run `gossip-grpc members forget NODE` for one "
+                "that is permanently lost",
+                reason=Reason.MEMBER_UNREACHABLE,
+            )
+
     def on_answer(self, query: CopyQuery, durability: Durability, now: float) -> None:  # noqa: D102  see `Waiting`
         self._wait.on_answer(query, durability, now)
 
@@ -90,7 +98,15 @@ class Retirement:
         # A group of conditional writes that is in flight now enters the store later, and needs another round.
         self._was_deciding = bool(self._engine.conditions.groups.proposed)
         writes = list_all_writes(self._engine, now)
-        self._wait = CopyWait(self._engine, writes, wanted, self._deadline, has_disk=self._has_disk, is_handover=True)
+        self._wait = CopyWait(
+            self._engine,
+            writes,
+            wanted,
+            self._deadline,
+            has_disk=self._has_disk,
+            is_handover=True,
+            list_awaited=self._engine.conditions.rules.list_needed_for_retirement,
+        )
 
     def set_final(self, *, is_final: bool) -> None:
         """Make the node reject writes, or accept them again if this retirement has stopped them."""

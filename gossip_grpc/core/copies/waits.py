@@ -10,6 +10,7 @@ itself for a commit. If that fails or hangs, the disk of one more member takes i
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
 from dataclasses import dataclass
 from enum import IntEnum
 from itertools import islice
@@ -122,7 +123,11 @@ class Waiting(Protocol):
 class CopyWait:
     """One wait, for writes that this node holds. `Waiting` documents the methods.
 
+    Args:
+        list_awaited: given the members that have confirmed the writes, returns further ones that the wait needs.
+
     Attributes:
+        copies: the members that have confirmed the writes.
         counted: the members whose copies are in the wanted place, with the wanted durability.
     """
 
@@ -135,6 +140,7 @@ class CopyWait:
         *,
         has_disk: bool,
         is_handover: bool = False,
+        list_awaited: Callable[[Collection[str]], list[str]] = lambda _: [],
     ) -> None:
         self.queries: dict[str, CopyQuery] = {}
         self.wake_at = self._widen_at = float("-inf")
@@ -145,18 +151,19 @@ class CopyWait:
         self._wanted = wanted
         self._deadline = deadline
         self._is_handover = is_handover
+        self._list_awaited = list_awaited
         self._on_disk = wanted.durability is not Durability.MEMORY
         has_foreign_writes = any(dot.origin != engine.store.origin for dot in (*writes.dots, *writes.complete))
         self._needs_commit = has_disk and self._on_disk and has_foreign_writes and not is_handover
-        self._copies: dict[str, Copy] = {}
+        self.copies: dict[str, Copy] = {}
         self.counted: set[str] = set()
         self._chosen: list[str] = []
         self._retries: dict[str, tuple[float, int]] = {}  # by member: when to ask again, and its failed queries
         self._spare = self._widenings = 0
 
     def advance(self, now: float) -> list[Copy] | None:  # noqa: D102  see `Waiting`
-        if self._is_confirmed():
-            return sorted(self._copies.values())
+        if self._is_confirmed() and not self._list_awaited(self.copies):
+            return sorted(self.copies.values())
         if self._engine.leaving:
             raise NotReadyError("the node is stopping; use another one", reason=Reason.STOPPING)
         if now >= self._deadline or runs_alone(self._engine):
@@ -172,7 +179,7 @@ class CopyWait:
             retry_at, _ = self._retries.get(name, (now, 0))
             if retry_at > now:
                 self.wake_at = min(self.wake_at, retry_at)
-            elif name not in self._copies:
+            elif name not in self.copies:
                 query = earlier.get(name) or CopyQuery(name, self._writes, self._on_disk, self._is_handover)
                 self.queries[name] = query
         return None
@@ -188,20 +195,20 @@ class CopyWait:
         elif name == self._node_id:
             self._needs_commit = False
         else:
-            self._copies[name] = Copy(name, self._find_zone(name), durability)
+            self.copies[name] = Copy(name, self._find_zone(name), durability)
             if self._is_in_place(name) and durability >= self._wanted.durability:
                 self.counted.add(name)
 
     def _is_confirmed(self) -> bool:
         if not self._needs_commit:
             return len(self.counted) >= self._wanted.nodes
-        disks = (copy.node_id for copy in self._copies.values() if copy.durability is Durability.DISK)
+        disks = (copy.node_id for copy in self.copies.values() if copy.durability is Durability.DISK)
         return any(len(self.counted - {substitute}) >= self._wanted.nodes for substitute in disks)
 
     def _choose_members(self) -> list[str]:
         """Return the best candidates. A member whose copy would not count is asked only to report it in an error."""
         membership, members, links = self._membership, self._engine.store.members(), self._engine.broadcast.links
-        live = [name for name in membership.directory.peers() if name in members and name not in self._copies]
+        live = [name for name in membership.directory.peers() if name in members and name not in self.copies]
 
         def rank(name: str) -> tuple[bool, ...]:
             is_suspect = membership.status(name) is not MemberState.ALIVE
@@ -210,6 +217,7 @@ class CopyWait:
             return not self._is_in_place(name), is_suspect, membership.is_remote(name), name not in links, is_new
 
         best = sorted(live, key=rank)[: max(self._wanted.nodes - len(self.counted), 0) + self._spare]
+        best += [name for name in self._list_awaited(self.copies) if name in live and name not in best]
         return [name for name in best if self._is_in_place(name) or not membership.is_remote(name)]
 
     def _find_zone(self, name: str) -> str:
@@ -223,7 +231,7 @@ class CopyWait:
         )
 
     def _build_timeout_error(self) -> LocalError:
-        own, names = self._node_id, sorted(self._copies)[:MAX_NAMED_COPIES]
+        own, names = self._node_id, sorted(self.copies)[:MAX_NAMED_COPIES]
         holders = f"{own} and {', '.join(names)}" if names else f"only {own}"
         candidates = sum(map(self._is_in_place, self._membership.directory.peers()))
         cause = f", and {candidates} can be reached" if candidates < self._wanted.nodes else ""
@@ -233,7 +241,7 @@ class CopyWait:
             f"the writes are not confirmed: the call needs {self._wanted.describe()}{cause}. They are known to "
             f"be at {holders}. Nothing was undone, and the node keeps running and replicating, so you can wait again",
             reason=Reason.COPIES_MISSING,
-            metadata={"node_id": own, "copies": ",".join(names), "copy_count": str(len(self._copies))},
+            metadata={"node_id": own, "copies": ",".join(names), "copy_count": str(len(self.copies))},
         )
 
 

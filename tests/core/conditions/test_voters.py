@@ -114,6 +114,23 @@ def test_a_voter_does_not_retire_while_the_others_would_be_no_majority(absence):
     assert list_voters(world) == ["n1", "n2"]
 
 
+@pytest.mark.parametrize(
+    ("fault", "timeout"), [("pause n2", "1s"), ("pause n2", "20s"), ("disk n2 failing; at 2s n2 put k v", "10s")]
+)
+def test_a_voter_does_not_retire_while_another_seems_alive_but_cannot_vote(fault, timeout):
+    steps = f"at 1s update n1 list; at 2s {fault}; at 2.1s retire n3 {timeout}; at 16s update n1 list"
+    world = play(f"{DECLARED}; {DISKS}; {steps}", 18.0)
+    assert world.copies.outcomes == {("retire", Reason.MEMBER_UNREACHABLE): 1}
+    assert world.conditions.outcomes == [ACKNOWLEDGED] * 2
+
+
+def test_a_voter_retires_once_a_stalled_voter_responds():
+    steps = "at 1s update n1 list; at 2s pause n2; at 2.1s retire n3 5s; at 3s resume n2; at 8s update n1 list"
+    world = play(f"{DECLARED}; {DISKS}; {steps}", 10.0)
+    assert world.conditions.outcomes == [ACKNOWLEDGED] * 2
+    assert list_voters(world) == ["n1", "n2"]
+
+
 def test_one_of_five_voters_retires_while_another_is_down():
     disks = f"{DISKS}; at 0s disk n4 2ms; at 0s disk n5 2ms"
     steps = "at 1s update n1 list; at 2s crash n2; at 6s retire n3 5s; at 12s update n1 list"
@@ -299,5 +316,5 @@ def test_an_empty_node_does_not_appoint_itself_when_its_seeds_return():
 
 def test_a_retiring_voter_that_is_not_needed_does_not_wait_for_a_member_with_a_failing_disk():
     faults = "at 1s update n1 list; at 10s disk n2 failing; at 10s n2 put k v; at 11s retire n3 30s"
-    world = play(f"{DECLARED}; at 0s disk n1 2ms; at 0s disk n2 2ms; at 0s disk n3 2ms; {faults}", 18.0)
-    assert [host.name for host in world.live_hosts()] == ["n1", "n2"]
+    world = play(f"cluster 4 declared=on; {DISKS}; at 0s disk n4 2ms; {faults}", 18.0)
+    assert [host.name for host in world.live_hosts()] == ["n1", "n2", "n4"]

@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Collection
+
 from gossip_grpc.client import own_writes
 from gossip_grpc.client.own_writes import OwnWrites, WriteLog
 from gossip_grpc.core.copies import retirement, waits
@@ -45,8 +47,11 @@ def own_commit_not_awaited() -> list[Patch]:
         *,
         has_disk: bool,
         is_handover: bool = False,
+        list_awaited: Callable[[Collection[str]], list[str]] = lambda _: [],
     ) -> None:
-        original(self, engine, writes, wanted, deadline, has_disk=False, is_handover=is_handover)
+        original(
+            self, engine, writes, wanted, deadline, has_disk=False, is_handover=is_handover, list_awaited=list_awaited
+        )
 
     return [(CopyWait, "__init__", init)]
 
