@@ -9,6 +9,7 @@ from tests.support.nodes import config
 
 
 @pytest.mark.parametrize("protection", [None, "access_file", "cluster_key_file"])
+@pytest.mark.real
 async def test_only_an_open_node_names_its_locks(protection, tmp_path):
     (file := tmp_path / "file").touch(0o600)
     file.write_text(cluster_key.new_key() if protection == "cluster_key_file" else "")
