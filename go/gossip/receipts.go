@@ -133,6 +133,8 @@ func (s receiptStream) SendMsg(request any) error {
 type writeSummary struct {
 	ends  map[block]blockEnd
 	begun int
+	// For each origin, one range that spans its events. Entries are replaced and never changed, so sessions share them.
+	events []*gossipv1.EventRange
 }
 
 func (w *writeSummary) addSession(session *gossipv1.Session) {
@@ -145,6 +147,22 @@ func (w *writeSummary) addSession(session *gossipv1.Session) {
 	for _, dot := range session.GetComplete() {
 		w.addDot(dot, true)
 	}
+	for _, events := range session.GetEvents() {
+		w.addEvents(events)
+	}
+}
+
+func (w *writeSummary) addEvents(events *gossipv1.EventRange) {
+	span := &gossipv1.EventRange{Origin: events.GetOrigin(), First: events.GetFirst(), Last: events.GetLast()}
+	index := slices.IndexFunc(w.events, func(known *gossipv1.EventRange) bool {
+		return known.Origin.GetNodeId() == span.Origin.GetNodeId() && known.Origin.GetGeneration() == span.Origin.GetGeneration()
+	})
+	if index < 0 {
+		w.events = append(w.events[max(len(w.events)+1-maxBlocks, 0):], span)
+		return
+	}
+	span.First, span.Last = min(span.First, w.events[index].First), max(span.Last, w.events[index].Last)
+	w.events[index] = span
 }
 
 func (w *writeSummary) addDot(dot *gossipv1.Dot, isPrefix bool) {
@@ -177,7 +195,7 @@ func (w *writeSummary) buildSession() *gossipv1.Session {
 	if len(w.ends) == 0 {
 		return nil
 	}
-	session := new(gossipv1.Session)
+	session := &gossipv1.Session{Events: slices.Clone(w.events)}
 	for _, key := range w.listBlocks() {
 		end := w.ends[key]
 		dot := &gossipv1.Dot{Origin: &gossipv1.Origin{NodeId: key.nodeID, Generation: key.generation}, Sequence: end.sequence}

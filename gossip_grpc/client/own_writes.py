@@ -14,13 +14,16 @@ from operator import itemgetter
 from weakref import WeakKeyDictionary
 
 from gossip_grpc.client.results import Dot, Origin, Session
-from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, join
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, EventRange, join, join_events
 
 SEQUENCE_BLOCK = 8192
 """A node skips more sequences than this after a crash, so its last write before the crash is the last of a block."""
 
 MAX_BLOCKS = 400
 """The most blocks whose last write a log keeps. Earlier writes remain in its version vector."""
+
+MAX_EVENT_GAPS = 200
+"""The most runs of other callers' events that a log leaves out. Beyond that, a wait covers the shortest runs too."""
 
 MAX_UNMERGED_TOKENS = 200
 """The most tokens that a log keeps before it merges them."""
@@ -79,12 +82,16 @@ class OwnWrites:
     def add(self, token: Session) -> None:
         """Add the token of a write that the current thread or task has made."""
         if token.dots or token.complete:
-            self._all.add(token)
-            self._find_callers_log().add(token)
-            if report := _last_report.get():  # `gather` and `wait_for` repeat a caller's writes in new tasks
-                owner, log, lost = report
-                if owner is self:
-                    log.drop_reported(lost)
+            self.on_write(token)
+
+    def on_write(self, token: Session) -> None:
+        """Like `add`, but also an empty token drops the writes that were reported as lost."""
+        self._all.add(token)
+        self._find_callers_log().add(token)
+        if report := _last_report.get():  # `gather` and `wait_for` repeat a caller's writes in new tasks
+            owner, log, lost = report
+            if owner is self:
+                log.drop_reported(lost)
 
     def on_loss_reported(self, lost: str) -> None:
         """Record `metadata["lost"]` of an error that a wait of the current thread or task raises."""
@@ -98,7 +105,9 @@ class OwnWrites:
         tokens = (self._all.summarize(), self._find_callers_log().summarize(), session)
         _, complete = join((), (end for token in tokens for end in token.complete))
         dots = tuple(dict.fromkeys(dot for token in tokens for dot in token.dots))
-        return Session(session.clock, dots[-MAX_ENTRIES:], complete)
+        # The logs have all events of the session, and more exactly.
+        events = join_events((*tokens[0].events, *tokens[1].events), MAX_EVENT_GAPS)
+        return Session(session.clock, dots[-MAX_ENTRIES:], complete, events)
 
     def _find_callers_log(self) -> WriteLog:
         loop = asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
@@ -109,7 +118,9 @@ class OwnWrites:
 def _merge_tokens(tokens: Iterable[Session]) -> Session:
     dots: list[Dot] = []
     ends: list[Dot] = []
+    events: list[EventRange] = []
     for token in tokens:
+        events += token.events
         dots += token.dots
         ends += token.complete
     dots = list(dict.fromkeys(dots))
@@ -117,7 +128,8 @@ def _merge_tokens(tokens: Iterable[Session]) -> Session:
     # `join` would fold the older writes into the version vector too, but it takes far longer for each.
     highest = map(Dot._make, dict(sorted(older, key=_sequence)).items())
     exact, complete = join(recent, (*ends, *highest))
-    return Session(0, tuple(dict.fromkeys((*list_block_ends((*dots, *ends)), *exact))), complete)
+    kept = tuple(dict.fromkeys((*list_block_ends((*dots, *ends)), *exact)))
+    return Session(0, kept, complete, join_events(events, MAX_EVENT_GAPS))
 
 
 def list_block_ends(writes: Iterable[Dot]) -> list[Dot]:
@@ -133,4 +145,4 @@ def list_block_ends(writes: Iterable[Dot]) -> list[Dot]:
 def _drop_lost(token: Session, lost: str) -> Session:
     """Drop lost writes. A version vector entry goes entirely, because the writes just below its end may be lost too."""
     rest = token.without(lost)
-    return Session(0, rest.dots, tuple(end for end in rest.complete if end in token.complete))
+    return Session(0, rest.dots, tuple(end for end in rest.complete if end in token.complete), rest.events)

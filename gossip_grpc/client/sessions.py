@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 
@@ -139,7 +139,7 @@ class SessionState:
             return
         session, raw = self._encoded
         if (now := self.session) is not session:
-            raw = now.to_bytes()
+            raw = (replace(now, events=()) if now.events else now).to_bytes()  # only a wait for copies needs them
             self._encoded = now, raw
         if without:
             raw = now.without(without).to_bytes()

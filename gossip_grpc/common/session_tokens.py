@@ -3,19 +3,21 @@
 A token requires individual writes (`dots`) and, per origin, all writes up to a sequence (`complete`). Dots that
 directly continue `complete` are folded into it without loss. If more than `exact` dots remain, the older ones are
 folded in too. Such a token may require more writes than its client has seen, but never fewer.
+
+Its `events` say which of those writes are events. They too are exact up to a limit, and then require more.
 """
 
 from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from operator import attrgetter
-from typing import Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol, TypeVar
 
 MAX_EXACT_DOTS = 4
 """Maximum individual writes in a client's token. Each adds about 30 bytes and a microsecond to every call."""
 
 MAX_ENTRIES = 1_000
-"""Maximum dots in a token, and maximum entries of `complete`."""
+"""Maximum dots in a token, and maximum entries of `complete` and of `events`."""
 
 WALL_TIME_CLOCKS = range(10**15, 2**53)
 """The clocks that are Unix microseconds, from the year 2001 to 2255. No cluster makes that many writes."""
@@ -33,6 +35,17 @@ class WriteId(Protocol):
     def sequence(self) -> int:
         """The number of the write, from 1."""
         ...
+
+
+class EventRange(NamedTuple):
+    """All events of an origin from one sequence to another. `origin` has the node's or the client's `Origin` type."""
+
+    origin: Any
+    first: int
+    last: int
+
+    def __str__(self) -> str:
+        return f"{self.origin}:events:{self.first}-{self.last}"
 
 
 W = TypeVar("W", bound=WriteId)
@@ -74,3 +87,30 @@ def join(dots: Iterable[W], complete: Iterable[W], exact: int = MAX_EXACT_DOTS) 
             return tuple(loose), tuple(ends.values())[-MAX_ENTRIES:]
         for dot in loose[: len(loose) - exact]:
             extend_prefix(dot)
+
+
+def join_events(ranges: Iterable[EventRange], exact: int = MAX_EXACT_DOTS) -> tuple[EventRange, ...]:
+    """Return few ranges that include all of these. They leave out the `exact` widest gaps between them, at most.
+
+    Beyond `MAX_ENTRIES` ranges, those of the origins that were seen first are dropped.
+    """
+    by_origin: dict[Hashable, list[EventRange]] = {}
+    for one in ranges:
+        by_origin.setdefault(one.origin, []).append(one)
+    joined: list[EventRange] = []
+    gaps: list[tuple[int, int]] = []  # each with its width, and the index of the range after it
+    for origin, parts in by_origin.items():
+        parts.sort()
+        _, begin, end = parts[0]
+        for _, first, last in parts:
+            if first > end + 1:
+                joined.append(EventRange(origin, begin, end))
+                gaps.append((first - end, len(joined)))
+                begin = first
+            end = max(end, last)
+        joined.append(EventRange(origin, begin, end))
+    narrowest = sorted(gaps, reverse=True)[exact:]
+    for index in sorted((index for _, index in narrowest), reverse=True):
+        last = joined.pop(index).last
+        joined[index - 1] = joined[index - 1]._replace(last=last)
+    return tuple(joined[-MAX_ENTRIES:])

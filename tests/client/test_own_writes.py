@@ -4,7 +4,8 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 from gossip_grpc.client import Dot, Origin, Session
-from gossip_grpc.client.own_writes import MAX_BLOCKS, SEQUENCE_BLOCK, OwnWrites
+from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites
+from gossip_grpc.common.session_tokens import EventRange
 
 NODE = Origin("a", 1)
 
@@ -60,3 +61,33 @@ async def test_a_caller_can_repeat_a_lost_write_in_a_task_that_it_starts_after_t
     assert 5 in list_sequences(own)[0]
     await asyncio.create_task(write_in_task(own, 100_003))
     assert list_sequences(own) == ([100_001, 100_003], [])
+
+
+def publish(own, *ranges):
+    for first, last in ranges:
+        own.add(Session(1, (Dot(NODE, last),), (), (EventRange(NODE, first, last),)))
+
+
+def list_events(own):
+    return [(first, last) for _, first, last in own.build_token(Session()).events]
+
+
+def test_events_stay_exact_up_to_a_limit_and_then_keep_their_widest_gaps():
+    own = OwnWrites()
+    publish(own, (1, 2), (3, 5), (1000, 1000))
+    assert list_events(own) == [(1, 5), (1000, 1000)]
+    publish(own, *((one, one) for one in range(1002, 3000, 2)))
+    events = list_events(own)
+    assert (len(events), events[0]) == (MAX_EVENT_GAPS + 1, (1, 5))
+    assert all(any(first <= one <= last for first, last in events) for one in range(1000, 3000, 2))
+
+
+def test_a_loss_of_events_releases_only_those_and_a_lost_write_also_the_events_before_it():
+    own = OwnWrites()
+    publish(own, (1, 9))
+    own.on_loss_reported("a/1:events:4-9,b/1:events:1-9")
+    publish(own, (20, 20))
+    assert (list_events(own), list_sequences(own)[0]) == ([(1, 3), (20, 20)], [9, 20])
+    own.on_loss_reported("a/1:9")
+    write(own, 30)
+    assert list_events(own) == [(20, 20)]

@@ -22,7 +22,11 @@ from tests.support.samples import A, B, C, cover_dots
 origins = st.sampled_from([A, B, C])
 dots = st.builds(Dot, origins, st.integers(1, 8))
 tokens = st.builds(
-    Session, st.integers(0, 9), st.lists(dots, max_size=12).map(tuple), st.lists(dots, max_size=4).map(tuple)
+    Session,
+    st.integers(0, 9),
+    st.lists(dots, max_size=12).map(tuple),
+    st.lists(dots, max_size=4).map(tuple),
+    st.just(()),
 )
 coverages = st.lists(dots, max_size=24).map(cover_dots)
 PLENTY = 100

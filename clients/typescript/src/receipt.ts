@@ -1,7 +1,7 @@
 // The proof of some writes. WaitForCopies in cluster.proto states the rules.
 import { create, type DescMethod, getOption } from "@bufbuild/protobuf";
-import { Retry, rule, type Session, SessionSchema } from "./gen/gossip/v1/common_pb.js";
-import { Sequences } from "./sequences.js";
+import { type EventRange, Retry, rule, type Session, SessionSchema } from "./gen/gossip/v1/common_pb.js";
+import { nameOrigin, Sequences } from "./sequences.js";
 
 /** A node skips more sequences than this after a crash. Its last write before the crash thus keeps a dot of its own. */
 const BLOCK_SIZE = 8192n;
@@ -13,6 +13,8 @@ const MAX_DOTS = 500;
  */
 export class Receipt {
   readonly #sequences = new Sequences(MAX_DOTS, BLOCK_SIZE);
+  /** For each origin, one range that spans its events. */
+  readonly #events = new Map<string, EventRange>();
   /** Undefined before the first write, which may have changed nothing and so have no dot. */
   #clock: bigint | undefined;
 
@@ -20,7 +22,10 @@ export class Receipt {
   get session(): Session | undefined {
     const dots = this.#sequences.list();
     const complete = new Sequences().advance(dots).list();
-    return this.#clock === undefined ? undefined : create(SessionSchema, { clock: this.#clock, dots, complete });
+    const events = [...this.#events.values()];
+    return this.#clock === undefined
+      ? undefined
+      : create(SessionSchema, { clock: this.#clock, dots, complete, events });
   }
 
   /** Adds the `session` of a stub's response, or of another receipt. */
@@ -28,6 +33,16 @@ export class Receipt {
     if (!session) return this;
     if (session.clock >= (this.#clock ?? 0n)) this.#clock = session.clock;
     this.#sequences.advance([...session.dots, ...session.complete]);
+    for (const range of session.events) {
+      const span = { ...(this.#events.get(nameOrigin(range)) ?? range) };
+      if (range.first < span.first) span.first = range.first;
+      if (range.last > span.last) span.last = range.last;
+      this.#events.set(nameOrigin(range), span);
+    }
+    for (const origin of this.#events.keys()) {
+      if (this.#events.size <= MAX_DOTS) break;
+      this.#events.delete(origin);
+    }
     return this;
   }
 }

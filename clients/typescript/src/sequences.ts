@@ -34,6 +34,6 @@ export class Sequences {
 }
 
 /** The origin as the nodes write it in errors. */
-export function nameOrigin({ origin }: Dot): string {
+export function nameOrigin({ origin }: Pick<Dot, "origin">): string {
   return `${origin?.nodeId}/${origin?.generation}`;
 }

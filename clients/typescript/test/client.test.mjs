@@ -158,6 +158,14 @@ test("a wait for copies needs a receipt that a write was given", async () => {
   assert.ok(receipt.session);
 });
 
+test("a receipt spans its events", async () => {
+  const [receipt, first] = [new Receipt(), new Receipt()];
+  await client.publish("spanned", "1", { receipt: first });
+  await client.publish("spanned", "2", { receipt });
+  const [{ last }] = receipt.session.events;
+  assert.deepEqual(receipt.add(first.session).session.events, [{ ...first.session.events[0], last }]);
+});
+
 test("a missing argument selects nothing, and a misplaced TTL is not dropped", async () => {
   for (const missing of [undefined, null]) {
     for (const method of ["list", "browse", "watch", "mirror", "watchService"])

@@ -17,7 +17,15 @@ returns to its bulk round, which discards its confirmations, and then confirms t
 
 from __future__ import annotations
 
-from gossip_grpc.core.copies.waits import Copy, CopyQuery, CopyWait, Durability, WantedCopies, list_all_writes
+from gossip_grpc.core.copies.waits import (
+    Copy,
+    CopyAnswer,
+    CopyQuery,
+    CopyWait,
+    Durability,
+    WantedCopies,
+    list_all_writes,
+)
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.replica.compatibility import mark_retired
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
@@ -87,8 +95,8 @@ class Retirement:
                 reason=Reason.MEMBER_UNREACHABLE,
             )
 
-    def on_answer(self, query: CopyQuery, durability: Durability, now: float) -> None:  # noqa: D102  see `Waiting`
-        self._wait.on_answer(query, durability, now)
+    def on_answer(self, query: CopyQuery, answer: CopyAnswer, now: float) -> None:  # noqa: D102  see `Waiting`
+        self._wait.on_answer(query, answer, now)
 
     def start_round(self, now: float, *, is_final: bool) -> None:
         """Discard the confirmations so far, and wait for all that the node holds now."""

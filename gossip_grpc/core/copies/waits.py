@@ -6,26 +6,30 @@ time, so that a hung member costs little time and a large cluster little traffic
 The node's own disk is one of the copies that a caller relies on. A peer gets the node's own writes only after their
 commit, but a write from another node, such as a conditional one, is committed later. So the wait also asks the node
 itself for a commit. If that fails or hangs, the disk of one more member takes its place.
+
+A member also covers an event that expired, or ended with a process, before it arrived. So it confirms events by what it
+has received (crdt/received_events.py), or names those that it has missed. They are lost once too few members remain.
 """
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import IntEnum
 from itertools import islice
 from typing import NamedTuple, Protocol
 
 from gossip_grpc.common.backoff import Backoff
-from gossip_grpc.common.session_tokens import MAX_ENTRIES
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange, join_events
 from gossip_grpc.core.copies.unconfirmed import runs_alone
+from gossip_grpc.core.crdt.events import EventBuffer
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.records import Dot
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.session import Session
-from gossip_grpc.errors import LocalError, NotReadyError, Reason
+from gossip_grpc.errors import LocalError, LostError, NotReadyError, Reason
 
 MAX_COPIES = 100
 """The most members that a call may wait for."""
@@ -37,7 +41,7 @@ QUERY_BACKOFF = Backoff(0.05, 2.0)
 """Seconds before a wait asks more members, and before it asks a member again."""
 
 MAX_NAMED_COPIES = 8
-"""The most members that an error names."""
+"""The most members, or ranges of events, that an error names."""
 
 RESPONSE_WAIT = 0.5
 """Seconds for which a member waits for missing writes, before it responds that it lacks them."""
@@ -52,6 +56,10 @@ class Durability(IntEnum):
     UNSPECIFIED = 0
     MEMORY = 1
     DISK = 2
+
+
+CopyAnswer = Durability | tuple[EventRange, ...]
+"""Where a member holds some writes, or the events among them that it has missed. UNSPECIFIED confirms nothing yet."""
 
 
 class WantedCopies(NamedTuple):
@@ -113,11 +121,12 @@ class Waiting(Protocol):
 
         Raises:
             LocalError: too few members have confirmed the writes by the deadline (COPIES_MISSING).
+            LostError: too many members have missed an event.
             NotReadyError: this node is stopping.
         """
 
-    def on_answer(self, query: CopyQuery, durability: Durability, now: float) -> None:
-        """Record where a member holds the writes; UNSPECIFIED if it has not confirmed them."""
+    def on_answer(self, query: CopyQuery, answer: CopyAnswer, now: float) -> None:
+        """Record a member's answer."""
 
 
 class CopyWait:
@@ -157,6 +166,7 @@ class CopyWait:
         self._needs_commit = has_disk and self._on_disk and has_foreign_writes and not is_handover
         self.copies: dict[str, Copy] = {}
         self.counted: set[str] = set()
+        self._missed: dict[str, tuple[EventRange, ...]] = {}  # by member
         self._chosen: list[str] = []
         self._retries: dict[str, tuple[float, int]] = {}  # by member: when to ask again, and its failed queries
         self._spare = self._widenings = 0
@@ -166,6 +176,8 @@ class CopyWait:
             return sorted(self.copies.values())
         if self._engine.leaving:
             raise NotReadyError("the node is stopping; use another one", reason=Reason.STOPPING)
+        if self._missed:
+            self._check_events(is_last_chance=now >= self._deadline)
         if now >= self._deadline or runs_alone(self._engine):
             raise self._build_timeout_error()
         if now >= self._widen_at:
@@ -184,19 +196,21 @@ class CopyWait:
                 self.queries[name] = query
         return None
 
-    def on_answer(self, query: CopyQuery, durability: Durability, now: float) -> None:  # noqa: D102  see `Waiting`
+    def on_answer(self, query: CopyQuery, answer: CopyAnswer, now: float) -> None:  # noqa: D102  see `Waiting`
         name = query.member
         if self.queries.get(name) is not query:
             return
         del self.queries[name]
-        if durability is Durability.UNSPECIFIED:
+        if isinstance(answer, tuple):
+            self._missed[name], self._widen_at = answer, now
+        elif answer is Durability.UNSPECIFIED:
             _, failures = self._retries.get(name, (now, 0))
             self._retries[name] = now + QUERY_BACKOFF.delay(failures), failures + 1
         elif name == self._node_id:
             self._needs_commit = False
         else:
-            self.copies[name] = Copy(name, self._find_zone(name), durability)
-            if self._is_in_place(name) and durability >= self._wanted.durability:
+            self.copies[name] = Copy(name, self._find_zone(name), answer)
+            if self._is_in_place(name) and answer >= self._wanted.durability:
                 self.counted.add(name)
 
     def _is_confirmed(self) -> bool:
@@ -205,10 +219,26 @@ class CopyWait:
         disks = (copy.node_id for copy in self.copies.values() if copy.durability is Durability.DISK)
         return any(len(self.counted - {substitute}) >= self._wanted.nodes for substitute in disks)
 
+    def _check_events(self, *, is_last_chance: bool) -> None:
+        """Raise LostError if too few members can have the events. One that is down may return until the deadline."""
+        members = self._membership.directory.peers() if is_last_chance else self._engine.store.members()
+        undecided = {*members} - {self._node_id, *self.copies, *self._missed}
+        if len(self.counted) + sum(map(self._is_in_place, undecided)) >= self._wanted.nodes:
+            return
+        if names := sorted(filter(self._is_in_place, self._missed)):
+            lost = join_events((events for name in names for events in self._missed[name]), exact=0)
+            named = ",".join(map(str, lost[:MAX_NAMED_COPIES]))
+            raise LostError(
+                f"events that this wait covers are lost: the call needs {self._wanted.describe()}, but they expired or "
+                f"their node restarted before {names[0]} received them. Publish them again before you wait again",
+                metadata={"lost": named, "lost_count": str(len(lost))},
+            )
+
     def _choose_members(self) -> list[str]:
         """Return the best candidates. A member whose copy would not count is asked only to report it in an error."""
         membership, members, links = self._membership, self._engine.store.members(), self._engine.broadcast.links
-        live = [name for name in membership.directory.peers() if name in members and name not in self.copies]
+        answered = self.copies.keys() | self._missed.keys()
+        live = [name for name in membership.directory.peers() if name in members and name not in answered]
 
         def rank(name: str) -> tuple[bool, ...]:
             is_suspect = membership.status(name) is not MemberState.ALIVE
@@ -243,6 +273,14 @@ class CopyWait:
             reason=Reason.COPIES_MISSING,
             metadata={"node_id": own, "copies": ",".join(names), "copy_count": str(len(self.copies))},
         )
+
+
+def find_event_objection(buffer: EventBuffer, events: Iterable[EventRange]) -> CopyAnswer | None:
+    """Return the answer of a member that cannot confirm some events; None if it has received them all."""
+    lacking = [one for one in events if not buffer.received.includes(one)]
+    if not lacking:
+        return None
+    return join_events(filter(buffer.has_missed, lacking), exact=0) or Durability.UNSPECIFIED
 
 
 def list_all_writes(engine: Engine, now: float) -> Session:

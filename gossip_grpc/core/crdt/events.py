@@ -19,7 +19,9 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush
 
+from gossip_grpc.common.session_tokens import EventRange
 from gossip_grpc.core.crdt.event_gaps import EventGaps
+from gossip_grpc.core.crdt.received_events import ReceivedEvents, range_of
 from gossip_grpc.core.model.changes import ChangeLog, EventUpdate
 from gossip_grpc.core.model.records import Event, Origin, Record, value_bytes_of
 from gossip_grpc.core.model.sorted_keys import SortedItems
@@ -49,11 +51,13 @@ class EventBuffer:
 
     Attributes:
         gaps: the events that the store may have missed, or no longer holds.
+        received: the events that the store has ever delivered, or taken for duplicates.
         is_live_remote: tells whether a publisher is alive at another site.
     """
 
     def __init__(self, coverage: Coverage, changes: ChangeLog) -> None:
         self.gaps = EventGaps(coverage)
+        self.received = ReceivedEvents()
         self.is_live_remote: Callable[[Origin], bool] | None = None
         self._coverage = coverage
         self._changes = changes
@@ -99,10 +103,14 @@ class EventBuffer:
                 if self._last_delivered.get(origin, 0) < first and not self._coverage.covers(origin, first):
                     cause = f"an event of {origin.node_id} did not arrive within {REORDER_TIMEOUT:g} s of its successor"
                     self.gaps.record_gap(origin, first, cause)
-                self._deliver_chain(self._stop_waiting(origin, first), now)
+                self._deliver_waiting(origin, first, now)
         for origin in sorted(self._waiting):
             while (first := self._first_awaited(origin)) is not None and self._is_deliverable(origin, first):
-                self._deliver_chain(self._stop_waiting(origin, first), now)
+                self._deliver_waiting(origin, first, now)
+
+    def _deliver_waiting(self, origin: Origin, previous: int, now: float) -> None:
+        self._deliver_chain(self._stop_waiting(origin, previous), now)
+        self._changes.add(origin)  # so that a disk saves `received`
 
     def _may_keep_waiting(self, origin: Origin, waited: float) -> bool:
         is_within_limits = waited < MAX_REMOTE_WAIT and self._waiting_bytes <= MAX_WAITING_BYTES
@@ -125,6 +133,12 @@ class EventBuffer:
     def last_delivered(self) -> dict[Origin, int]:
         """Return the sequence of each origin's last delivered event."""
         return dict(self._last_delivered)
+
+    def has_missed(self, events: EventRange) -> bool:
+        """Whether the store has passed the end of a range without receiving all of its events."""
+        awaited = self._first_awaited(events.origin)
+        is_pending = awaited is not None and awaited < events.last
+        return self._coverage.covers(events.origin, events.last) and not (is_pending or self.received.includes(events))
 
     def forget_origin(self, origin: Origin) -> None:
         """Drop a retired origin from the position."""
@@ -228,6 +242,7 @@ class EventBuffer:
         while chain[-1].sequence in waiting:
             chain.append(self._stop_waiting(record.origin, chain[-1].sequence))
         for event in chain:
+            self.received.add(*range_of(event))
             request = _request_key(event)
             if request in self._requests:
                 self._duplicate_queue.append((now, event))

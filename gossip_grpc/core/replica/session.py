@@ -19,7 +19,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from gossip_grpc.common.session_tokens import MAX_EXACT_DOTS, join
+from gossip_grpc.common.session_tokens import MAX_EXACT_DOTS, EventRange, join
 from gossip_grpc.core.model.records import Dot
 from gossip_grpc.core.model.version_vector import Coverage
 
@@ -31,11 +31,13 @@ class Session(NamedTuple):
         clock: the highest Lamport clock of the session's writes.
         dots: individual writes, the most recently seen last.
         complete: version vector entries. Each stands for all writes of its origin up to its sequence.
+        events: the events among the writes. Only a wait for copies uses them, and `merge` drops them.
     """
 
     clock: int = 0
     dots: tuple[Dot, ...] = ()
     complete: tuple[Dot, ...] = ()
+    events: tuple[EventRange, ...] = ()
 
     def merge(self, other: Session, exact: int = MAX_EXACT_DOTS) -> Session:
         """Return a token that requires the writes of both tokens (see session_tokens.py)."""

@@ -60,7 +60,7 @@ SERIES_VERBS = ("fill", "batch", "publish")
 SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
 """The actions of the service registry."""
 
-COPY_VERBS = ("write", "wait-for-copies", "retire")
+COPY_VERBS = ("write", "write-event", "wait-for-copies", "retire")
 """The actions of copies/workload.py."""
 
 CONDITION_VERBS = ("update", "update-if", "create", "remove", "transfer", "read-many")
@@ -218,7 +218,7 @@ class Action(NamedTuple):
     | renew                       | (node,)          | (service, seconds of the TTL)                    |
     | deregister                  | (node,)          | (service, only at that node: a bool)             |
     | unhealthy                   | (node,)          | (service,)                                       |
-    | write                       | (node,)          | (client,)                                        |
+    | write, write-event          | (node,)          | (client,)                                        |
     | wait-for-copies             | (node,)          | (client, number of members)                      |
     | retire                      | (node,)          | (seconds of the timeout,)                        |
     | update, create              | (node,)          | (must succeed: a bool, key, ...)                 |
@@ -886,6 +886,7 @@ _VERBS = {
     "deregister": _service_codec(flag="node"),
     "unhealthy": _service_codec(),
     "write": _ActionCodec(_node_value_reader("a client", spelling.read_label), _write_valued(str)),
+    "write-event": _ActionCodec(_node_value_reader("a client", spelling.read_label), _write_valued(str)),
     "wait-for-copies": _ActionCodec(_read_wait, _write_valued(str)),
     "retire": _ActionCodec(
         _node_value_reader("a timeout", spelling.read_duration), _write_valued(spelling.write_duration)

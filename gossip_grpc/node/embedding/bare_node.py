@@ -451,6 +451,7 @@ class BareNode:
         store = Store.load(origin, clock, kept, origins, now, wall_offset, plain_values)
         store.reserved_sequence = reserved
         store.events.gaps.restore_horizon(storage.event_horizon)
+        store.events.received.restore(storage.received_events, store.coverage)
         store.voters, store.promise = storage.voters, storage.promise
         self._stored_sequence = store.coverage.sequence(origin)
         kept.clear()

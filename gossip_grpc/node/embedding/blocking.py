@@ -22,10 +22,11 @@ from gossip_grpc.client.groups import Cluster
 from gossip_grpc.client.limiter_transport import LimiterTransport
 from gossip_grpc.client.results import Session
 from gossip_grpc.common.platforms.waits import wait_for_item
-from gossip_grpc.errors import DeadlineError, UnavailableError
+from gossip_grpc.errors import DeadlineError, SessionLostError, UnavailableError
 from gossip_grpc.node.embedding.buffered_counters import BufferedCalls, use_buffer
 from gossip_grpc.node.embedding.direct_calls import DIRECT_READS
 from gossip_grpc.node.embedding.node import Node, run_loop
+from gossip_grpc.node.embedding.own_events import OwnEvents
 from gossip_grpc.node.server.session_waits import DEFAULT_WAIT_TIMEOUT
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.runtime.fork_safety import use_asyncio
@@ -71,6 +72,7 @@ class BlockingNode(Cluster):
         super().__init__()
         self._thread: _NodeThread | None = None
         self._read_count = 0
+        self._own_events = OwnEvents()
         self._start_lock = threading.RLock()
         self._buffered = BufferedCalls(config)
         use_buffer(self.counter, self._buffered)
@@ -152,9 +154,13 @@ class BlockingNode(Cluster):
                 result: T = node.read_in_this_thread(call)
                 if result is not _CONFLICT:
                     return result
-        if (work := node.prepare_direct_call(call)) is not None:
-            return self._run_in_loop(work, timeout=call.timeout)
-        return self._run_in_loop(node.run(call), timeout=call.timeout)
+        try:
+            result = self._run_in_loop(node.prepare_call(self._own_events.attach(call)), timeout=call.timeout)
+        except SessionLostError as error:
+            self._own_events.on_loss(call, error)
+            raise
+        self._own_events.on_result(call, result)
+        return result
 
     def stream(self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T, None, None]:
         """Execute a streaming call. Closing the generator or cancelling `ending` cancels the call."""
@@ -265,12 +271,12 @@ class _ThreadedNode(Node):
             return _CONFLICT
         return result if driver.inputs_started == version else _CONFLICT
 
-    def prepare_direct_call(self, call: ClientCall[T]) -> Callable[[], T] | None:
-        """Return a function that runs a call in the node's thread; None if the call needs a coroutine."""
+    def prepare_call(self, call: ClientCall[T]) -> _Work[T]:
+        """Return a function that runs a call in the node's thread, or a coroutine if the call needs one."""
         if (read := DIRECT_READS.get(call.read)) is not None:
             return partial(self._read_directly, read, call.request)
         write = self._find_direct_write(call)
-        return None if write is None else partial(self._write_directly, write, call.request)
+        return self._execute(call) if write is None else partial(self._write_directly, write, call.request)
 
 
 # unsupervised: this thread is the whole node, and pending callers are notified when it exits

@@ -24,12 +24,14 @@ from gossip_grpc.errors import (
     InvalidArgumentError,
     ProtocolError,
     Reason,
+    SessionLostError,
     UnavailableError,
 )
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2, lock_pb2
 from gossip_grpc.node.embedding.bare_node import BareNode, check_files, run_loop
 from gossip_grpc.node.embedding.buffered_counters import BufferedCalls, use_buffer
 from gossip_grpc.node.embedding.direct_calls import DIRECT_READS, DIRECT_WRITES, DirectRead, DirectWrite
+from gossip_grpc.node.embedding.own_events import OwnEvents
 from gossip_grpc.node.peers.last_writes import save_last_writes
 from gossip_grpc.node.server.conditions.forwarding import embedded_deadline
 from gossip_grpc.node.server.session_waits import DEFAULT_WAIT_TIMEOUT
@@ -82,6 +84,7 @@ class Node(BareNode, AsyncCluster):
         use_buffer(self.counter, self._buffered)
         self._loop: asyncio.AbstractEventLoop | None = None
         self._written_at = -inf
+        self._own_events = OwnEvents()
 
     def _select_client_engine(self) -> str:
         """The application may block the loop, and only grpcio's threads would then respond to the pings of clients."""
@@ -161,6 +164,15 @@ class Node(BareNode, AsyncCluster):
 
     async def run(self, call: ClientCall[T], /) -> T:
         """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""
+        try:
+            result = await self._execute(self._own_events.attach(call))
+        except SessionLostError as error:
+            self._own_events.on_loss(call, error)
+            raise
+        self._own_events.on_result(call, result)
+        return result
+
+    async def _execute(self, call: ClientCall[T]) -> T:
         read, write = DIRECT_READS.get(call.read), None
         if read is None:
             write = self._find_direct_write(call)

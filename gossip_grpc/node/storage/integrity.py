@@ -19,6 +19,7 @@ from collections.abc import Iterator, Sequence
 
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
+from gossip_grpc.node.storage.received_events import RECEIVED_EVENTS_ROW
 from gossip_grpc.node.storage.record_rows import BATCH_SIZE, READ_BATCH_SIZE, used_columns, verify_batch
 from gossip_grpc.node.storage.schema import CHECKSUM_SUFFIX, Head, Row
 
@@ -86,7 +87,8 @@ def _seal_metadata(connection: sqlite3.Connection) -> None:
     connection.executemany(
         "UPDATE origins SET checksum = ? WHERE id = ?", [(checksum_of(*row), row[0]) for row in origins]
     )
-    connection.execute("DELETE FROM meta WHERE name = ? OR name LIKE '%checksum'", (_UNSEALED_ROW,))
+    outdated = (_UNSEALED_ROW, RECEIVED_EVENTS_ROW)  # that release has received events without recording them
+    connection.execute("DELETE FROM meta WHERE name IN (?, ?) OR name LIKE '%checksum'", outdated)
     for name, value in connection.execute("SELECT name, value FROM meta").fetchall():
         if name not in (*Head._fields, _LOG_MARKER):
             schema.write_meta(connection, name, value)

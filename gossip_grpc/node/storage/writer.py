@@ -29,13 +29,14 @@ import random
 import sqlite3
 import threading
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from pathlib import Path
 from typing import NamedTuple
 
 from gossip_grpc.core.model.changes import DiskChanges, KeyRun, OriginState, ShareChanges, StoredRecord
 from gossip_grpc.core.model.promise import Promise
 from gossip_grpc.core.model.records import SYSTEM_KINDS, Origin, Record
+from gossip_grpc.core.model.version_vector import Ranges
 from gossip_grpc.core.model.voters import Voters
 from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
@@ -46,6 +47,7 @@ from gossip_grpc.node.storage.files import Directory
 from gossip_grpc.node.storage.group_commit import GroupCommit
 from gossip_grpc.node.storage.log_marker import mark_in_use, remove_log_marker, write_log_marker
 from gossip_grpc.node.storage.promises import add_promise, read_promise, write_held_records
+from gossip_grpc.node.storage.received_events import read_received_events, write_received_events
 from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
 from gossip_grpc.node.storage.share_rows import ShareRows, count_rows
 from gossip_grpc.node.storage.voters import read_voters, write_voters
@@ -134,6 +136,7 @@ class Commit:
         self.now = self.wall_offset = 0.0
         self.voters: Voters = ()
         self.promise = Promise()
+        self.received_events: Mapping[Origin, Ranges] | None = None
         self.ticket = 0
         self.due = math.inf  # the monotonic time at which the transaction starts
         self.first_sequence = 0
@@ -160,7 +163,7 @@ class Commit:
             self.bulk_rows += len(run.records)
         self.origin, self.clock, self.sequence = changes.origin, changes.clock, changes.sequence
         self.now, self.voters, self.promise = changes.now, changes.voters, changes.promise
-        self.wall_offset, self.ticket = wall_offset, ticket
+        self.wall_offset, self.ticket, self.received_events = wall_offset, ticket, changes.received_events
 
     def removed_by_origin(self) -> dict[Origin, list[int]]:
         sequences: dict[Origin, list[int]] = {}
@@ -182,6 +185,7 @@ class Commit:
         self.origin, self.clock, self.sequence = later.origin, later.clock, later.sequence
         self.now, self.voters, self.promise = later.now, later.voters, later.promise
         self.wall_offset, self.ticket = later.wall_offset, later.ticket
+        self.received_events = later.received_events
 
 
 class Storage:
@@ -219,6 +223,7 @@ class Storage:
         self.confirmations = self._saved_confirmations = ""
         """The text of confirmations.py. A new one starts no commit, and is saved with the next."""
         self.event_horizon = ""
+        self.received_events: Mapping[Origin, Ranges] | None = None
         """See `Head`: from the last graceful shutdown, and from `close` on for the next start."""
         self._thread: threading.Thread | None = None
         self._wake = threading.Condition()
@@ -266,6 +271,8 @@ class Storage:
             head = schema.read_head(connection)
             self.voters, self.promise = read_voters(connection, head), read_promise(connection, head)
             self.confirmations = self._saved_confirmations = read_confirmations(connection)
+            # A backup may come from another node.
+            self.received_events = {} if head.restored else read_received_events(connection)
             origins = OriginTable(connection)
             states = origins.read()
             self._running_offset = head.running_milliseconds / 1000 - now
@@ -304,6 +311,8 @@ class Storage:
         try:
             connection.execute("BEGIN IMMEDIATE")
             self._origins.delete_unused()
+            if self.received_events is not None:
+                write_received_events(connection, self.received_events)
             schema.write_head(connection, head)
             connection.execute("COMMIT")
             with contextlib.suppress(sqlite3.Error):  # so that a copy without the log shows that the node was running
@@ -637,6 +646,9 @@ class Storage:
                 write_voters(connection, batch.voters)
             if confirmations != self._saved_confirmations:
                 write_confirmations(connection, confirmations)
+            received = self.received_events if batch.received_events is None else batch.received_events
+            if received is not None and received != self.received_events:
+                write_received_events(connection, received)
             connection.execute("COMMIT")
         except BaseException:
             with contextlib.suppress(sqlite3.Error):  # SQLite may have rolled back already
@@ -646,7 +658,7 @@ class Storage:
         origins.end_transaction(committed=True)
         self._share_rows.on_commit(batch.shares)
         self._saved_confirmations, self._held_records = confirmations, held
-        self._head, self.voters = head, batch.voters or self.voters
+        self._head, self.voters, self.received_events = head, batch.voters or self.voters, received
 
     def _next_head(self, batch: Commit, *, closing: bool) -> Head:
         head = self._head._replace(closed=closing)

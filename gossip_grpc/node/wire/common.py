@@ -18,7 +18,7 @@ from google.protobuf.duration_pb2 import Duration
 from google.protobuf.timestamp_pb2 import Timestamp
 from xxhash import xxh3_64_digest
 
-from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, EventRange
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.model.lamport import MAX_CLOCK
@@ -107,8 +107,16 @@ def encode_read_session(records: Sequence[Record]) -> common_pb2.Session | None:
 def encode_whole_session(session: Session) -> common_pb2.Session:
     """The inverse of `decode_session`."""
     return common_pb2.Session(
-        clock=session.clock, dots=map(_encode_dot, session.dots), complete=map(_encode_dot, session.complete)
+        clock=session.clock,
+        dots=map(_encode_dot, session.dots),
+        complete=map(_encode_dot, session.complete),
+        events=map(encode_event_range, session.events),
     )
+
+
+def encode_event_range(events: EventRange) -> common_pb2.EventRange:
+    """Encode an entry of a session's `events`."""
+    return common_pb2.EventRange(origin=encode_origin(events.origin), first=events.first, last=events.last)
 
 
 def encode_last(last: Mapping[Origin, int]) -> list[common_pb2.Dot]:
@@ -179,7 +187,18 @@ def _decode_session(raw: bytes) -> Session:
         message.clock,
         _decode_dots(message.dots, f"{path}.dots"),
         _decode_dots(message.complete, f"{path}.complete"),
+        _decode_event_ranges(message.events, f"{path}.events") if message.events else (),
     )
+
+
+def _decode_event_ranges(messages: Sequence[common_pb2.EventRange], path: str) -> tuple[EventRange, ...]:
+    for index, message in enumerate(messages):
+        if not 1 <= message.first <= message.last:
+            raise LocalError(
+                f"{path}[{index}].first is {message.first}; it must be from 1 to `last`", field=f"{path}[{index}].first"
+            )
+    ends = _decode_dots([common_pb2.Dot(origin=one.origin, sequence=one.last) for one in messages], path)
+    return tuple(EventRange(end.origin, one.first, end.sequence) for one, end in zip(messages, ends, strict=True))
 
 
 _MAX_CACHED_TOKEN_BYTES = 1_000

@@ -183,6 +183,13 @@ def wait_for_session(trial, field):
     )
 
 
+def wait_for_events(trial):
+    published = MessageToDict(trial.call("EventService.Publish", topic=trial.name, payload=text("")).session)
+    absent = {"origin": ABSENT_WRITE["origin"], "first": 1, "last": 1}
+    session = published | {"events": trial.pick([*published["events"], absent])}
+    return len(trial.call("ClusterService.WaitForCopies", session=session, timeout="2s").copies)
+
+
 def cancel_calls(trial):
     waiting = build_pipelined_list(1, session={"dots": [ABSENT_WRITE]})
     return trial.send_pipelined({"calls": [waiting]}, {"cancelled_ids": trial.pick([9, 1])})
@@ -236,6 +243,7 @@ SCENARIOS = {
     "EventServiceSubscribeRequest.before": skip_received_events,
     "Session.dots": lambda trial: wait_for_session(trial, "dots"),
     "Session.complete": lambda trial: wait_for_session(trial, "complete"),
+    "Session.events": wait_for_events,
     "PipelineServiceCallRequest.calls": lambda trial: trial.send_pipelined(
         {"calls": trial.pick([build_pipelined_list(1), build_pipelined_list(2)])}
     ),

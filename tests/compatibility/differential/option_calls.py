@@ -270,6 +270,8 @@ def use_new_fields(node):
         node.call("LockService.Unlock", **hold)
     session = {"dots": [MessageToDict(found.entry.dot)]} if found else {}
     node.call("KeyValueService.GetMany", keys=["new/expiry"], linearizable=True, session=session)
+    events = [{"origin": {"node_id": node.node_id, "generation": 1}, "first": 1, "last": 1}]
+    node.call("KeyValueService.List", "with events in the session", prefix="none/", session={"events": events})
     instance = {"service": "new", "address": "127.0.0.1", "port": 1}
     for name, target in ("instance", instance), ("node", {"node_id": node.node_id}):
         node.call("DiscoveryService.StartMaintenance", name, **target, reason="why", session=session)

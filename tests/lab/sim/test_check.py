@@ -132,6 +132,8 @@ FIRST_SEED = {
     "wait-without-own-writes": 1,
     "reported-loss-forgotten": 10,
     "version-vector-hides-a-loss": 22,
+    "covered-event-confirmed": 4,
+    "received-event-denied": 14,
     "own-commit-not-awaited": 1,
     "final-round-unlimited": 74,
     "retiring-nodes-never-yield": 5,

@@ -147,7 +147,7 @@ async def test_a_wait_without_a_token_does_not_fail_over():
 
 
 async def test_a_member_that_lacks_one_part_of_a_large_session_does_not_confirm(monkeypatch):
-    monkeypatch.setattr(requests, "MAX_QUERY_DOTS", 2)
+    monkeypatch.setattr(requests, "MAX_QUERY_DOTS", 3)
     async with cluster(2) as (a, b):
         await agree(a, b)
         first = await a.kv.put("a", "1")

@@ -534,9 +534,10 @@ func (x *Dot) GetSequence() uint64 {
 // write and every Get returns one. Send it with a later call to any node: a read then reflects those writes, and a
 // write wins over them.
 //
-// To merge two tokens, take the greater clock, the union of the dots, and each origin's greater sequence in `complete`.
-// To shorten a token, move dots to `complete`, which makes a node wait for more writes. Store the whole message,
-// because later versions may add fields. Dropping a token only drops its guarantees, since nodes keep no session state.
+// To merge two tokens, take the greater clock, the union of the dots and of the events, and each origin's greater
+// sequence in `complete`. To shorten a token, move dots to `complete`, and replace an origin's `events` by one range
+// that spans them, which makes a node wait for more writes. Store the whole message, because later versions may add
+// fields. Dropping a token only drops its guarantees, since nodes keep no session state.
 type Session struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The greatest Lamport clock of the writes. At most 2^62.
@@ -544,7 +545,9 @@ type Session struct {
 	// Individual writes, in any order. At most 1,000.
 	Dots []*Dot `protobuf:"bytes,2,rep,name=dots,proto3" json:"dots,omitempty"`
 	// All writes of an origin up to a sequence. At most 1,000.
-	Complete      []*Dot `protobuf:"bytes,3,rep,name=complete,proto3" json:"complete,omitempty"`
+	Complete []*Dot `protobuf:"bytes,3,rep,name=complete,proto3" json:"complete,omitempty"`
+	// The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000.
+	Events        []*EventRange `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -600,6 +603,77 @@ func (x *Session) GetComplete() []*Dot {
 	return nil
 }
 
+func (x *Session) GetEvents() []*EventRange {
+	if x != nil {
+		return x.Events
+	}
+	return nil
+}
+
+// All events of an origin in a range of its sequences, both ends included.
+type EventRange struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The origin that published the events.
+	Origin *Origin `protobuf:"bytes,1,opt,name=origin,proto3" json:"origin,omitempty"`
+	// The first sequence, at least 1.
+	First uint64 `protobuf:"varint,2,opt,name=first,proto3" json:"first,omitempty"`
+	// The last sequence, at least `first`.
+	Last          uint64 `protobuf:"varint,3,opt,name=last,proto3" json:"last,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EventRange) Reset() {
+	*x = EventRange{}
+	mi := &file_gossip_v1_common_proto_msgTypes[4]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EventRange) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EventRange) ProtoMessage() {}
+
+func (x *EventRange) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_common_proto_msgTypes[4]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EventRange.ProtoReflect.Descriptor instead.
+func (*EventRange) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_common_proto_rawDescGZIP(), []int{4}
+}
+
+func (x *EventRange) GetOrigin() *Origin {
+	if x != nil {
+		return x.Origin
+	}
+	return nil
+}
+
+func (x *EventRange) GetFirst() uint64 {
+	if x != nil {
+		return x.First
+	}
+	return 0
+}
+
+func (x *EventRange) GetLast() uint64 {
+	if x != nil {
+		return x.Last
+	}
+	return 0
+}
+
 // A range of sequences, both ends included.
 type SequenceRange struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -613,7 +687,7 @@ type SequenceRange struct {
 
 func (x *SequenceRange) Reset() {
 	*x = SequenceRange{}
-	mi := &file_gossip_v1_common_proto_msgTypes[4]
+	mi := &file_gossip_v1_common_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -625,7 +699,7 @@ func (x *SequenceRange) String() string {
 func (*SequenceRange) ProtoMessage() {}
 
 func (x *SequenceRange) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_common_proto_msgTypes[4]
+	mi := &file_gossip_v1_common_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -638,7 +712,7 @@ func (x *SequenceRange) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SequenceRange.ProtoReflect.Descriptor instead.
 func (*SequenceRange) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_common_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_common_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *SequenceRange) GetFirst() uint64 {
@@ -683,7 +757,7 @@ type SyncState struct {
 
 func (x *SyncState) Reset() {
 	*x = SyncState{}
-	mi := &file_gossip_v1_common_proto_msgTypes[5]
+	mi := &file_gossip_v1_common_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -695,7 +769,7 @@ func (x *SyncState) String() string {
 func (*SyncState) ProtoMessage() {}
 
 func (x *SyncState) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_common_proto_msgTypes[5]
+	mi := &file_gossip_v1_common_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -708,7 +782,7 @@ func (x *SyncState) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use SyncState.ProtoReflect.Descriptor instead.
 func (*SyncState) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_common_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_common_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *SyncState) GetStatus() SyncStatus {
@@ -782,7 +856,7 @@ type MethodRule struct {
 
 func (x *MethodRule) Reset() {
 	*x = MethodRule{}
-	mi := &file_gossip_v1_common_proto_msgTypes[6]
+	mi := &file_gossip_v1_common_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -794,7 +868,7 @@ func (x *MethodRule) String() string {
 func (*MethodRule) ProtoMessage() {}
 
 func (x *MethodRule) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_common_proto_msgTypes[6]
+	mi := &file_gossip_v1_common_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -807,7 +881,7 @@ func (x *MethodRule) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use MethodRule.ProtoReflect.Descriptor instead.
 func (*MethodRule) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_common_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_common_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *MethodRule) GetRight() Right {
@@ -867,11 +941,17 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"generation\"L\n" +
 	"\x03Dot\x12)\n" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\"o\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\x9e\x01\n" +
 	"\aSession\x12\x14\n" +
 	"\x05clock\x18\x01 \x01(\x04R\x05clock\x12\"\n" +
 	"\x04dots\x18\x02 \x03(\v2\x0e.gossip.v1.DotR\x04dots\x12*\n" +
-	"\bcomplete\x18\x03 \x03(\v2\x0e.gossip.v1.DotR\bcomplete\"9\n" +
+	"\bcomplete\x18\x03 \x03(\v2\x0e.gossip.v1.DotR\bcomplete\x12-\n" +
+	"\x06events\x18\x04 \x03(\v2\x15.gossip.v1.EventRangeR\x06events\"a\n" +
+	"\n" +
+	"EventRange\x12)\n" +
+	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x14\n" +
+	"\x05first\x18\x02 \x01(\x04R\x05first\x12\x12\n" +
+	"\x04last\x18\x03 \x01(\x04R\x04last\"9\n" +
 	"\rSequenceRange\x12\x14\n" +
 	"\x05first\x18\x01 \x01(\x04R\x05first\x12\x12\n" +
 	"\x04last\x18\x02 \x01(\x04R\x04last\"\x97\x02\n" +
@@ -948,7 +1028,7 @@ func file_gossip_v1_common_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_common_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
-var file_gossip_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 7)
+var file_gossip_v1_common_proto_msgTypes = make([]protoimpl.MessageInfo, 8)
 var file_gossip_v1_common_proto_goTypes = []any{
 	(Durability)(0),                    // 0: gossip.v1.Durability
 	(SyncStatus)(0),                    // 1: gossip.v1.SyncStatus
@@ -958,27 +1038,30 @@ var file_gossip_v1_common_proto_goTypes = []any{
 	(*Origin)(nil),                     // 5: gossip.v1.Origin
 	(*Dot)(nil),                        // 6: gossip.v1.Dot
 	(*Session)(nil),                    // 7: gossip.v1.Session
-	(*SequenceRange)(nil),              // 8: gossip.v1.SequenceRange
-	(*SyncState)(nil),                  // 9: gossip.v1.SyncState
-	(*MethodRule)(nil),                 // 10: gossip.v1.MethodRule
-	(*durationpb.Duration)(nil),        // 11: google.protobuf.Duration
-	(*descriptorpb.MethodOptions)(nil), // 12: google.protobuf.MethodOptions
+	(*EventRange)(nil),                 // 8: gossip.v1.EventRange
+	(*SequenceRange)(nil),              // 9: gossip.v1.SequenceRange
+	(*SyncState)(nil),                  // 10: gossip.v1.SyncState
+	(*MethodRule)(nil),                 // 11: gossip.v1.MethodRule
+	(*durationpb.Duration)(nil),        // 12: google.protobuf.Duration
+	(*descriptorpb.MethodOptions)(nil), // 13: google.protobuf.MethodOptions
 }
 var file_gossip_v1_common_proto_depIdxs = []int32{
 	5,  // 0: gossip.v1.Dot.origin:type_name -> gossip.v1.Origin
 	6,  // 1: gossip.v1.Session.dots:type_name -> gossip.v1.Dot
 	6,  // 2: gossip.v1.Session.complete:type_name -> gossip.v1.Dot
-	1,  // 3: gossip.v1.SyncState.status:type_name -> gossip.v1.SyncStatus
-	11, // 4: gossip.v1.SyncState.age:type_name -> google.protobuf.Duration
-	2,  // 5: gossip.v1.MethodRule.right:type_name -> gossip.v1.Right
-	3,  // 6: gossip.v1.MethodRule.retry:type_name -> gossip.v1.Retry
-	12, // 7: gossip.v1.rule:extendee -> google.protobuf.MethodOptions
-	10, // 8: gossip.v1.rule:type_name -> gossip.v1.MethodRule
-	9,  // [9:9] is the sub-list for method output_type
-	9,  // [9:9] is the sub-list for method input_type
-	8,  // [8:9] is the sub-list for extension type_name
-	7,  // [7:8] is the sub-list for extension extendee
-	0,  // [0:7] is the sub-list for field type_name
+	8,  // 3: gossip.v1.Session.events:type_name -> gossip.v1.EventRange
+	5,  // 4: gossip.v1.EventRange.origin:type_name -> gossip.v1.Origin
+	1,  // 5: gossip.v1.SyncState.status:type_name -> gossip.v1.SyncStatus
+	12, // 6: gossip.v1.SyncState.age:type_name -> google.protobuf.Duration
+	2,  // 7: gossip.v1.MethodRule.right:type_name -> gossip.v1.Right
+	3,  // 8: gossip.v1.MethodRule.retry:type_name -> gossip.v1.Retry
+	13, // 9: gossip.v1.rule:extendee -> google.protobuf.MethodOptions
+	11, // 10: gossip.v1.rule:type_name -> gossip.v1.MethodRule
+	11, // [11:11] is the sub-list for method output_type
+	11, // [11:11] is the sub-list for method input_type
+	10, // [10:11] is the sub-list for extension type_name
+	9,  // [9:10] is the sub-list for extension extendee
+	0,  // [0:9] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_common_proto_init() }
@@ -996,7 +1079,7 @@ func file_gossip_v1_common_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_common_proto_rawDesc), len(file_gossip_v1_common_proto_rawDesc)),
 			NumEnums:      4,
-			NumMessages:   7,
+			NumMessages:   8,
 			NumExtensions: 1,
 			NumServices:   0,
 		},

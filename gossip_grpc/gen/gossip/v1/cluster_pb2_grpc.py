@@ -219,7 +219,8 @@ class ClusterServiceServicer(object):
 
         A timeout undoes nothing. It gives DEADLINE_EXCEEDED, reason COPIES_MISSING, and `copies` in the ErrorInfo metadata
         names the members that have confirmed. If a write was lost with its node, the error is DATA_LOSS, reason
-        SESSION_LOST.
+        SESSION_LOST. So it is if too many members have missed one of the session's `events`, which `lost` in the metadata
+        then names as `node/generation:events:first-last`.
 
         Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
         library therefore follows these rules, even if it keeps no session for reads:

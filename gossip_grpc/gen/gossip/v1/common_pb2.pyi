@@ -303,9 +303,10 @@ class Session(google.protobuf.message.Message):
     write and every Get returns one. Send it with a later call to any node: a read then reflects those writes, and a
     write wins over them.
 
-    To merge two tokens, take the greater clock, the union of the dots, and each origin's greater sequence in `complete`.
-    To shorten a token, move dots to `complete`, which makes a node wait for more writes. Store the whole message,
-    because later versions may add fields. Dropping a token only drops its guarantees, since nodes keep no session state.
+    To merge two tokens, take the greater clock, the union of the dots and of the events, and each origin's greater
+    sequence in `complete`. To shorten a token, move dots to `complete`, and replace an origin's `events` by one range
+    that spans them, which makes a node wait for more writes. Store the whole message, because later versions may add
+    fields. Dropping a token only drops its guarantees, since nodes keep no session state.
     """
 
     DESCRIPTOR: google.protobuf.descriptor.Descriptor
@@ -313,6 +314,7 @@ class Session(google.protobuf.message.Message):
     CLOCK_FIELD_NUMBER: builtins.int
     DOTS_FIELD_NUMBER: builtins.int
     COMPLETE_FIELD_NUMBER: builtins.int
+    EVENTS_FIELD_NUMBER: builtins.int
     clock: builtins.int
     """The greatest Lamport clock of the writes. At most 2^62."""
     @property
@@ -323,16 +325,50 @@ class Session(google.protobuf.message.Message):
     def complete(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Dot]:
         """All writes of an origin up to a sequence. At most 1,000."""
 
+    @property
+    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___EventRange]:
+        """The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000."""
+
     def __init__(
         self,
         *,
         clock: builtins.int = ...,
         dots: collections.abc.Iterable[global___Dot] | None = ...,
         complete: collections.abc.Iterable[global___Dot] | None = ...,
+        events: collections.abc.Iterable[global___EventRange] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["clock", b"clock", "complete", b"complete", "dots", b"dots"]) -> None: ...
+    def ClearField(self, field_name: typing.Literal["clock", b"clock", "complete", b"complete", "dots", b"dots", "events", b"events"]) -> None: ...
 
 global___Session = Session
+
+@typing.final
+class EventRange(google.protobuf.message.Message):
+    """All events of an origin in a range of its sequences, both ends included."""
+
+    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+
+    ORIGIN_FIELD_NUMBER: builtins.int
+    FIRST_FIELD_NUMBER: builtins.int
+    LAST_FIELD_NUMBER: builtins.int
+    first: builtins.int
+    """The first sequence, at least 1."""
+    last: builtins.int
+    """The last sequence, at least `first`."""
+    @property
+    def origin(self) -> global___Origin:
+        """The origin that published the events."""
+
+    def __init__(
+        self,
+        *,
+        origin: global___Origin | None = ...,
+        first: builtins.int = ...,
+        last: builtins.int = ...,
+    ) -> None: ...
+    def HasField(self, field_name: typing.Literal["origin", b"origin"]) -> builtins.bool: ...
+    def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last", "origin", b"origin"]) -> None: ...
+
+global___EventRange = EventRange
 
 @typing.final
 class SequenceRange(google.protobuf.message.Message):

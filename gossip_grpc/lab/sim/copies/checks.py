@@ -3,6 +3,7 @@
 | check        | invariant                                                                                            |
 | ------------ | ---------------------------------------------------------------------------------------------------- |
 | `copies`     | each member that a wait names had all writes of its client, and so had the connected node's disk     |
+| `lost-event` | a wait reports lost events only if another node has missed one of its client's, or has crashed       |
 | `handover`   | a retired node's member had all that the node had accepted or confirmed, and has not retired as well |
 | `retirement` | a retiring node rejects writes only briefly, and in a healthy cluster only the last node stays       |
 | `last-copy`  | a node counts the writes that no other node has ever held, apart from retired ones                   |
@@ -16,7 +17,7 @@ from collections.abc import Iterable
 from gossip_grpc.core.copies.retirement import FINAL_ROUND_TIMEOUT
 from gossip_grpc.core.copies.waits import Copy, Durability
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.confirmations import Unconfirmed
 from gossip_grpc.lab.sim.host import SimulatedHost
@@ -39,6 +40,8 @@ class CopyChecks:
     def __init__(self, world: World) -> None:
         self._world = world
         self._records: list[Record] = []
+        self._events: set[Record] = set()
+        self._received: dict[str, set[Record]] = defaultdict(set)  # the events that each node has ever held
         self._stores: dict[Store, str] = {}  # of all processes so far, with their nodes
         self._retired: set[Store] = set()
         self._duties: dict[Store, set[Record]] = defaultdict(set)  # what each has accepted or confirmed
@@ -49,6 +52,8 @@ class CopyChecks:
 
     def _after_input(self, host: SimulatedHost) -> None:
         self._stores[host.store] = host.name
+        received = self._received[host.name]
+        received.update([one for one in self._events - received if host.store.get(Kind.EVENT, one.slot)])
         if host.engine is None or not host.engine.writes.is_retiring:
             self._rejecting_since.pop(host.name, None)
             return
@@ -59,13 +64,16 @@ class CopyChecks:
 
     def on_write(self, host: SimulatedHost, record: Record) -> None:
         """Record an acknowledged write."""
+        if record.kind is Kind.EVENT:
+            self._events.add(record)
+            return
         self._records.append(record)
         self._duties[host.store].add(record)
 
     def on_confirm(self, evidence: Evidence, member: SimulatedHost, durability: Durability) -> None:
         """Record what a member has at the moment when it confirms a copy."""
         held = self._list_on_disk(member) if durability is Durability.DISK else self._list_in(member.store)
-        evidence[member.name] = held
+        evidence[member.name] = held | self._received[member.name]
         self._duties[member.store] |= held
 
     def _list_in(self, store: Store) -> set[Record]:
@@ -75,7 +83,7 @@ class CopyChecks:
         return {record for record in self._records if host.disk is not None and host.disk.has_record(record.dot)}
 
     def _report(self, lacking: Iterable[Record], problem: str) -> None:
-        if keys := sorted(record.slot for record in lacking):
+        if keys := sorted(str(record.slot) for record in lacking):
             self._world.record_failure(f"{problem} {keys[0]}")
 
     def check_wait(
@@ -87,7 +95,15 @@ class CopyChecks:
         for copy in copies:
             self._report(writes - evidence[copy.node_id], f"copies: {host.name} names {copy.node_id}, which lacked")
         if host.disk is not None and len(copies) == nodes:
-            self._report(writes - self._list_on_disk(host), f"copies: the disk of {host.name} lacks the confirmed")
+            unsaved = writes - self._events - self._list_on_disk(host)
+            self._report(unsaved, f"copies: the disk of {host.name} lacks the confirmed")
+
+    def check_lost_events(self, host: SimulatedHost, published: set[Record]) -> None:
+        """Check a wait that has reported lost events, given all that its client has published."""
+        others = [name for name in self._stores.values() if name != host.name]
+        has_restarted = len(others) > len(set(others))
+        if not has_restarted and all(published <= self._received[name] for name in others):
+            self._world.record_failure(f"lost-event: {host.name} reports a loss, although no node has missed an event")
 
     def check_handover(self, host: SimulatedHost, copies: list[Copy], evidence: Evidence) -> None:
         """Check a retirement that has succeeded. The node's data is gone from now on."""

@@ -12,7 +12,7 @@ from typing import Any
 from gossip_grpc.core.copies import waits
 from gossip_grpc.core.copies.retirement import Retirements
 from gossip_grpc.core.copies.unconfirmed import ProgressQuery, UnconfirmedCounts
-from gossip_grpc.core.copies.waits import Copy, CopyQuery, Durability, Waiting
+from gossip_grpc.core.copies.waits import Copy, CopyAnswer, CopyQuery, Durability, Waiting
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.errors import ProtocolError
@@ -115,15 +115,15 @@ class CopyDriver:
             )
 
     def _ask(self, run: RunningWait, query: CopyQuery) -> None:
-        def on_answer(durability: Durability) -> None:
-            run.waiting.on_answer(query, durability, self.now)
+        def on_answer(answer: CopyAnswer) -> None:
+            run.waiting.on_answer(query, answer, self.now)
             self.advance(run)
 
         def respond(member: CopyDriver) -> None:
-            def reply(durability: Durability) -> None:
-                if durability and query in run.waiting.queries.values():
-                    run.on_confirm(member.host, durability)
-                member._send(self.host.name, lambda asker: on_answer(durability) if asker is self else None)
+            def reply(answer: CopyAnswer) -> None:
+                if answer and isinstance(answer, Durability) and query in run.waiting.queries.values():
+                    run.on_confirm(member.host, answer)
+                member._send(self.host.name, lambda asker: on_answer(answer) if asker is self else None)
 
             member.confirm_copy(self.host.name, query, reply)
 
@@ -140,7 +140,7 @@ class CopyDriver:
 
     # Responding
 
-    def confirm_copy(self, asked_by: str, query: CopyQuery, reply: Callable[[Durability], object]) -> None:
+    def confirm_copy(self, asked_by: str, query: CopyQuery, reply: Callable[[CopyAnswer], object]) -> None:
         """Answer a query; mirrors `CopyRequests._confirm_copy`."""
 
         def check_staying(durability: Durability) -> None:
@@ -150,6 +150,8 @@ class CopyDriver:
         def commit(missing: Session) -> None:
             if missing.dots or missing.complete:
                 reply(Durability.UNSPECIFIED)
+            elif (objection := waits.find_event_objection(self.engine.store.events, query.writes.events)) is not None:
+                reply(objection)
             elif query.on_disk:
                 self._commit_store(check_staying)
             else:

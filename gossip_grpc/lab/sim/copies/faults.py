@@ -10,6 +10,7 @@ from gossip_grpc.core.copies import retirement, waits
 from gossip_grpc.core.copies.retirement import Retirement, Retirements
 from gossip_grpc.core.copies.unconfirmed import UnconfirmedCounts
 from gossip_grpc.core.copies.waits import CopyWait, WantedCopies
+from gossip_grpc.core.crdt.received_events import ReceivedEvents
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.replica.session import Session
@@ -32,6 +33,16 @@ def version_vector_hides_a_loss() -> list[Patch]:
         (own_writes, "list_block_ends", lambda writes: []),
         (waits, "list_lost_prefixes", lambda writes, coverage: []),
     ]
+
+
+def covered_event_confirmed() -> list[Patch]:
+    """A member confirms an event whose dot it covers, although it has never had its record."""
+    return [(waits, "find_event_objection", lambda buffer, events: None)]
+
+
+def received_event_denied() -> list[Patch]:
+    """A member does not remember the events that it receives."""
+    return [(ReceivedEvents, "includes", lambda self, events: False)]
 
 
 def own_commit_not_awaited() -> list[Patch]:
@@ -97,6 +108,8 @@ PLANTS = (
     wait_without_own_writes,
     reported_loss_forgotten,
     version_vector_hides_a_loss,
+    covered_event_confirmed,
+    received_event_denied,
     own_commit_not_awaited,
     final_round_unlimited,
     retiring_nodes_never_yield,

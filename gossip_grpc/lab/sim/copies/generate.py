@@ -18,6 +18,7 @@ FINAL_RETIREMENT = 8
 class _Generator:
     def __init__(self, seed: int) -> None:
         self.rng = rng = random.Random(f"copies {seed}")
+        self.event_rng = random.Random(f"events {seed}")
         self.nodes = [f"n{number}" for number in range(1, rng.choice([2, 3, 3, 4]) + 1)]
         share = rng.choice([0.0, 0.7, 1.0, 1.0])
         self.disks = {node: rng.choice([2, 20, 150]) for node in self.nodes if rng.random() < share}
@@ -45,6 +46,23 @@ class _Generator:
     def add_writes(self, node: str, client: str) -> None:
         for _ in range(self.rng.choice([1, 1, 6])):
             self.add(f"write {node} {client}")
+
+    def add_events_and_waits(self, rng: random.Random) -> None:
+        """Clients publish. A partition may keep the events at their node until it crashes, or until they expire."""
+        node, fate = rng.choice(self.nodes), rng.choice(["delivered", "delivered", "crash", "crash", "expiry"])
+        if fate != "delivered":
+            self.add(f"cut {node} | {' '.join(other for other in self.nodes if other != node)}")
+        for _ in range(rng.randint(1, 4)):
+            self.add(f"{rng.choice(['write-event', 'write-event', 'write'])} {node} {rng.choice(CLIENTS)}", 100)
+        self.now += 75_000 if fate == "expiry" else 1000
+        if fate == "crash":
+            self.add(f"crash {node}{' disk' * (node in self.disks)}")
+            self.add(f"restart {node}", 10)
+        self.add("heal", 20)
+        self.now += rng.choice([100, 3000, 15_000])
+        for client in CLIENTS:
+            self.add(f"wait-for-copies {rng.choice([node, *self.nodes])} {client} {rng.choice([1, 1, 2])}")
+        self.now += 6000
 
     def add_retirement(self) -> None:
         """One or two nodes retire under writes. A partition may begin during one of their rounds."""
@@ -92,6 +110,8 @@ class _Generator:
             self.now += rng.choice([0, 20, 300, 1000])
             rng.choice(steps)()
         self.now = max(time for time, _ in self.lines) + 100
+        for _ in range(self.event_rng.choice([0, 1, 2])):
+            self.add_events_and_waits(self.event_rng)
         self.add("heal")
         self.add("agree 30s")
         if rng.random() < 0.5:

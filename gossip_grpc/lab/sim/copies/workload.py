@@ -1,4 +1,4 @@
-"""The actions `write`, `wait-for-copies` and `retire`. Their clients use the real client's record of its own writes."""
+"""The actions `write`, `write-event`, `wait-for-copies` and `retire`, with the real client's record of its writes."""
 
 from __future__ import annotations
 
@@ -12,9 +12,10 @@ from gossip_grpc.client.own_writes import OwnWrites
 from gossip_grpc.core.copies import waits
 from gossip_grpc.core.copies.unconfirmed import REFRESH_INTERVAL
 from gossip_grpc.core.copies.waits import Copy, CopyWait, WantedCopies
+from gossip_grpc.core.crdt.received_events import range_of
 from gossip_grpc.core.model.records import Dot, Origin, Record
 from gossip_grpc.core.replica.session import Session
-from gossip_grpc.errors import ProtocolError, Reason
+from gossip_grpc.errors import LostError, ProtocolError, Reason
 from gossip_grpc.lab.sim.copies.checks import CopyChecks, Evidence
 from gossip_grpc.lab.sim.copies.driver import CopyDriver, RunningWait
 from gossip_grpc.lab.sim.host import SimulatedHost
@@ -35,11 +36,13 @@ class _Client:
     Attributes:
         writes: the writes that a wait must prove.
         excused: those of them that the next write releases, because a wait has reported a loss at their origin.
+        published: all its events so far.
     """
 
     own_writes: OwnWrites = field(default_factory=OwnWrites)
     writes: set[Record] = field(default_factory=set)
     excused: set[Record] = field(default_factory=set)
+    published: set[Record] = field(default_factory=set)
 
 
 class CopiesWorkload:
@@ -77,8 +80,8 @@ class CopiesWorkload:
             return
         if action.verb == "retire":
             driver.run_after(0.0, self._retire, driver, *action.args)
-        elif action.verb == "write":
-            self._write(driver.host, self._clients[action.args[0]])
+        elif action.verb in ("write", "write-event"):
+            self._write(driver.host, self._clients[action.args[0]], is_event=action.verb == "write-event")
         else:
             driver.run_after(0.0, self._wait, driver, self._clients[action.args[0]], action.args[1])
 
@@ -94,30 +97,40 @@ class CopiesWorkload:
         if self._world.trace is not None:
             self._world.trace.add_event(self._world.now, "copies", driver.host.name, what=f"{verb}: {outcome}")
 
-    def _write(self, host: SimulatedHost, client: _Client) -> None:
-        """Put a new key, which the node acknowledges from its memory."""
-        for record in self._world.write(host.name, "put", f"copied/{len(self._world.history.writes)}", "v").records:
+    def _write(self, host: SimulatedHost, client: _Client, *, is_event: bool) -> None:
+        """Put a new key or publish an event, which the node acknowledges from its memory."""
+        name = f"copied/{len(self._world.history.writes)}"
+        for record in self._world.write(host.name, "publish" if is_event else "put", name, "v").records:
             self._checks.on_write(host, record)
-            client.own_writes.add(results.Session(0, (results.Dot(results.Origin(*record.origin), record.sequence),)))
+            dot = results.Dot(results.Origin(*record.origin), record.sequence)
+            client.own_writes.add(results.Session(0, (dot,), (), (range_of(record),) if is_event else ()))
+            if is_event:
+                client.published.add(record)
             client.writes = client.writes - client.excused | {record}
             client.excused = set()
 
     def _wait(self, driver: CopyDriver, client: _Client, nodes: int) -> None:
         """Wait for copies; mirrors `ClusterServicer.WaitForCopies`."""
         token, expected = client.own_writes.build_token(results.Session()), client.writes
-        writes = Session(0, _convert_dots(token.dots), _convert_dots(token.complete))
+        writes = Session(0, _convert_dots(token.dots), _convert_dots(token.complete), token.events)
         deadline, evidence = driver.now + WAIT_TIMEOUT, Evidence()
 
         def on_end(result: list[Copy] | ProtocolError) -> None:
             self._record_outcome(driver, "wait", result.reason if isinstance(result, ProtocolError) else "confirmed")
-            if not isinstance(result, ProtocolError):
+            if isinstance(result, LostError):
+                self._checks.check_lost_events(driver.host, client.published)
+                report_loss(result.metadata["lost"].split(","), client.published)
+            elif not isinstance(result, ProtocolError):
                 self._checks.check_wait(driver.host, expected, nodes, result, evidence)
+
+        def report_loss(lost: list[str], candidates: set[Record]) -> None:
+            client.own_writes.on_loss_reported(",".join(lost))
+            origins = {name.partition(":")[0] for name in lost}
+            client.excused = {record for record in candidates if str(record.origin) in origins}
 
         def ask_members(missing: Session) -> None:
             if lost := self._list_lost_writes(driver, writes, missing):
-                client.own_writes.on_loss_reported(",".join(lost))
-                origins = {name.partition(":")[0] for name in lost}
-                client.excused = {record for record in client.writes if str(record.origin) in origins}
+                report_loss(lost, client.writes)
                 self._record_outcome(driver, "wait", Reason.SESSION_LOST)
             elif missing.dots or missing.complete:
                 self._record_outcome(driver, "wait", Reason.SESSION_BEHIND)

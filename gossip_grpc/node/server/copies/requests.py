@@ -15,9 +15,17 @@ from functools import partial
 from google.protobuf.message import DecodeError
 
 from gossip_grpc.common.platforms.clocks import seconds_since_boot
+from gossip_grpc.common.session_tokens import EventRange
 from gossip_grpc.core.copies.retirement import Retirements
 from gossip_grpc.core.copies.unconfirmed import ProgressQuery, UnconfirmedCounts
-from gossip_grpc.core.copies.waits import QUERY_TIMEOUT, RESPONSE_WAIT, CopyQuery, Durability
+from gossip_grpc.core.copies.waits import (
+    QUERY_TIMEOUT,
+    RESPONSE_WAIT,
+    CopyAnswer,
+    CopyQuery,
+    Durability,
+    find_event_objection,
+)
 from gossip_grpc.core.model.records import Dot
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError
@@ -43,6 +51,9 @@ MAX_QUERY_DOTS = 300
 
 MAX_RUNNING_RESPONSES = 1_000
 """The most queries that a node works on at a time. Further ones get the answer BUSY, and are asked again."""
+
+_MISSED = b"missed:"
+"""Begins the answer of a member that has missed events. A `Session` with those events follows."""
 
 _DURABILITIES: dict[bytes | None, Durability] = {b"memory": Durability.MEMORY, b"disk": Durability.DISK}
 
@@ -71,8 +82,8 @@ class CopyRequests:
 
     # Asking
 
-    async def ask_for_copy(self, query: CopyQuery) -> Durability:
-        """Return where a member holds some writes; UNSPECIFIED if it does not confirm them now."""
+    async def ask_for_copy(self, query: CopyQuery) -> CopyAnswer:
+        """Ask a member whether it holds some writes."""
         if query.member == self._driver.background.node_id:
             with suppress(LocalError):
                 return await self._commit_store()
@@ -80,6 +91,8 @@ class CopyRequests:
         name, clock = CONFIRM_ON_DISK if query.on_disk else CONFIRM_IN_MEMORY, HANDOVER_CLOCK * query.is_handover
         parts = (self._ask(query.member, name, part._replace(clock=clock)) for part in _split_session(query.writes))
         answers = await asyncio.gather(*parts)
+        if missed := tuple(events for answer in answers for events in _decode_missed(answer or b"")):
+            return missed
         return min(_DURABILITIES.get(answer, Durability.UNSPECIFIED) for answer in answers)
 
     async def ask_for_progress(self, query: ProgressQuery) -> Session:
@@ -136,6 +149,11 @@ class CopyRequests:
 
     async def _confirm_copy(self, query: query_pb2.Query, writes: Session) -> bytes:
         await self._sessions.wait(writes._replace(clock=0), RESPONSE_WAIT)  # a question must not move this node's clock
+        objection = find_event_objection(self._driver.engine.store.events, writes.events)
+        if isinstance(objection, tuple):
+            return _MISSED + common.encode_whole_session(Session(events=objection)).SerializeToString()
+        if objection is not None:
+            raise NotReadyError("the member has not received the events yet")
         durability = await self._commit_store() if query.name == CONFIRM_ON_DISK else Durability.MEMORY
         self._check_staying(query, is_handover=writes.clock == HANDOVER_CLOCK)
         return durability.name.lower().encode()
@@ -158,8 +176,16 @@ def _decode_writes(raw: bytes) -> Session:
     return common.decode_session(common_pb2.Session.FromString(raw))
 
 
+def _decode_missed(answer: bytes) -> tuple[EventRange, ...]:
+    with suppress(ProtocolError, DecodeError):
+        if answer.startswith(_MISSED):
+            return _decode_writes(answer.removeprefix(_MISSED)).events
+    return ()
+
+
 def _split_session(writes: Session) -> list[Session]:
     """Split the writes into at least one part, each of which fits into a query."""
-    size = MAX_QUERY_DOTS // 2
-    starts = range(0, max(len(writes.dots), len(writes.complete), 1), size)
-    return [Session(0, writes.dots[start : start + size], writes.complete[start : start + size]) for start in starts]
+    size = MAX_QUERY_DOTS // 3
+    starts = range(0, max(len(writes.dots), len(writes.complete), len(writes.events), 1), size)
+    parts = (slice(start, start + size) for start in starts)
+    return [Session(0, writes.dots[part], writes.complete[part], writes.events[part]) for part in parts]

@@ -25,6 +25,7 @@ class CopyWaits:
 
     `wait` and `hand_over` raise:
         LocalError: too few members have confirmed the writes by the deadline (COPIES_MISSING).
+        LostError: too many members have missed an event.
         LimitError: too many calls are waiting.
         NotReadyError: this node is stopping.
     """
@@ -81,8 +82,8 @@ class CopyWaits:
         tasks: dict[CopyQuery, asyncio.Task[None]] = {}
 
         async def ask(query: CopyQuery) -> None:
-            durability = await self._requests.ask_for_copy(query)
-            waiting.on_answer(query, durability, driver.now())
+            answer = await self._requests.ask_for_copy(query)
+            waiting.on_answer(query, answer, driver.now())
             has_answer.set()
 
         try:

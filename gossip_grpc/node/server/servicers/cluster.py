@@ -339,7 +339,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         await node.sessions.wait_for_proof(writes, deadline - node.driver.now())
         if request.all_writes or not request.HasField("session"):
             held = node.copies.list_all_writes()
-            writes = Session(0, writes.dots + held.dots, writes.complete + held.complete)
+            writes = Session(0, writes.dots + held.dots, writes.complete + held.complete, writes.events)
         wanted = WantedCopies(request.nodes or 1, request.other_site, request.zone, Durability(request.durability))
         copies = await node.copies.wait(writes, wanted, deadline, client_of(context))
         return cluster_pb2.ClusterServiceWaitForCopiesResponse(copies=copies)

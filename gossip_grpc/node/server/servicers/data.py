@@ -16,6 +16,7 @@ from typing import Any, TypeVar
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS
 from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.crdt.events import event_of
+from gossip_grpc.core.crdt.received_events import range_of
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS, RESERVED_PREFIX, is_internal_key
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, Value, value_sort_key
 from gossip_grpc.core.writing.writes import PutEntry
@@ -481,7 +482,9 @@ class EventServicer(event_pb2_grpc.EventServiceServicer):
                     field="request_id",
                 )
             record = before or engine.writes.publish(topic, payload, request.ordering_key, now, request_id=request_id)
-            return event_pb2.EventServicePublishResponse(repeated_request=before is not None), [record.dot]
+            response = event_pb2.EventServicePublishResponse(repeated_request=before is not None)
+            response.session.events.append(common.encode_event_range(range_of(record)))
+            return response, [record.dot]
 
         return await self._node.write(request, context, publish, on_disk=False)
 

@@ -1,6 +1,7 @@
 package io.gossip.client;
 
 import io.gossip.v1.Dot;
+import io.gossip.v1.EventRange;
 import io.gossip.v1.Origin;
 import io.gossip.v1.Session;
 import java.util.HashMap;
@@ -18,6 +19,7 @@ final class WriteLog {
   private record Block(Origin origin, long number) {}
 
   private final Map<Block, Dot> lastWrites = new LinkedHashMap<>();
+  private final Map<Origin, EventRange> events = new LinkedHashMap<>();
   private long clock;
   private boolean isUsed; // also by a write that changed nothing, such as the delete of a missing key
 
@@ -25,7 +27,7 @@ final class WriteLog {
     var latest = new HashMap<Origin, Dot>();
     lastWrites.values().forEach(dot -> latest.merge(dot.getOrigin(), dot, WriteLog::later));
     var session = Session.newBuilder().setClock(clock).addAllDots(lastWrites.values()).addAllComplete(latest.values());
-    return isUsed ? Optional.of(session.build()) : Optional.empty();
+    return isUsed ? Optional.of(session.addAllEvents(events.values()).build()) : Optional.empty();
   }
 
   synchronized void merge(Session session) {
@@ -36,6 +38,14 @@ final class WriteLog {
     while (lastWrites.size() > MAX_BLOCKS) {
       lastWrites.remove(lastWrites.keySet().iterator().next());
     }
+    session.getEventsList().forEach(range -> events.merge(range.getOrigin(), range, WriteLog::span));
+    while (events.size() > MAX_BLOCKS) {
+      events.remove(events.keySet().iterator().next());
+    }
+  }
+
+  private static EventRange span(EventRange a, EventRange b) {
+    return a.toBuilder().setFirst(Math.min(a.getFirst(), b.getFirst())).setLast(Math.max(a.getLast(), b.getLast())).build();
   }
 
   static Dot later(Dot a, Dot b) {

@@ -1,0 +1,23 @@
+package gossip
+
+import (
+	"testing"
+
+	"google.golang.org/protobuf/proto"
+
+	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
+)
+
+func TestAReceiptSpansTheEventsOfEachOrigin(t *testing.T) {
+	published := func(node string, first, last uint64) *gossipv1.Session {
+		origin := &gossipv1.Origin{NodeId: node, Generation: 1}
+		return &gossipv1.Session{
+			Dots:   []*gossipv1.Dot{{Origin: origin, Sequence: last}},
+			Events: []*gossipv1.EventRange{{Origin: origin, First: first, Last: last}},
+		}
+	}
+	events := MergeReceipts(published("a", 7, 9), published("b", 1, 1), published("a", 3, 4)).GetEvents()
+	if len(events) != 2 || !proto.Equal(events[0], published("a", 3, 9).Events[0]) {
+		t.Fatalf("the receipt has the events %v", events)
+	}
+}
