@@ -268,6 +268,7 @@ def use_new_fields(node):
         conditions = [{"key": "new/lock", "hold": hold["token"]}]
         node.call("KeyValueService.Apply", "with a hold", conditions=conditions, deletes=["new/none"])
         node.call("LockService.Unlock", **hold)
+        node.call("LockService.Unlock", "by its holder", name="new/other", holder="one")
     session = {"dots": [MessageToDict(found.entry.dot)]} if found else {}
     node.call("KeyValueService.GetMany", keys=["new/expiry"], linearizable=True, session=session)
     events = [{"origin": {"node_id": node.node_id, "generation": 1}, "first": 1, "last": 1}]
