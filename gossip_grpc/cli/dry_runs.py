@@ -28,7 +28,7 @@ def read_limits(status: Status) -> Limits:
 
 
 def check_capacity(status: Status, new_keys: int, added_bytes: int, key_bytes: int = 0) -> None:
-    """Exit if a node cannot store so many more keys and bytes of values, and warn if that is uncertain.
+    """Exit if a node has no room for the new keys and their values, and warn if that is uncertain.
 
     Args:
         key_bytes: the memory that the keys add besides their values.

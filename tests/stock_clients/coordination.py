@@ -232,7 +232,7 @@ async def test_a_cancelled_acquisition_returns_soon_although_its_node_hangs(star
     programs = await connect(node.client_address)
     node.process.send_signal(signal.SIGSTOP)
     tasks = [Task(program, "abandon", program) for program in programs]
-    await asyncio.sleep(1)
+    await asyncio.sleep(1)  # a stopped node cannot report that the calls have been sent
     async with asyncio.timeout(5):
         await asyncio.gather(*(task.finish("cancelled") for task in tasks))
 

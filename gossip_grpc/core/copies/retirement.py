@@ -84,7 +84,7 @@ class Retirement:
         return self._wait.advance(now)
 
     def _check_voters(self, now: float) -> None:
-        """Raise LocalError if a round would wait in vain for the voters that stay."""
+        """Raise LocalError if the voters that stay are no majority: too few run, or have responded by the deadline."""
         rules = self._engine.conditions.rules
         present = self._wait.copies if now >= self._deadline else rules.view.running
         if absent := rules.list_needed_for_retirement(present):

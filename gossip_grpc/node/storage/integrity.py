@@ -25,7 +25,7 @@ from gossip_grpc.node.storage.schema import CHECKSUM_SUFFIX, Head, Row
 
 _UNSEALED_ROW = "clock_reserve"
 _HEAD_CHECKSUM = "checksum"
-_LOG_MARKER = "includes_log"  # checkpoints.py compares it with a row that has a checksum
+_LOG_MARKER = "includes_log"  # log_marker.py compares it with a row that has a checksum
 
 
 def verify_metadata(connection: sqlite3.Connection) -> None:

@@ -21,6 +21,7 @@ while True:
 
 @pytest.mark.parametrize("first", ["pass", "os.setpgid(0, 0)"], ids=["plain", "own group"])
 def test_a_killed_wrapper_takes_its_command_with_it_without_a_shell(first):
+    # The first sleep lets the wrapper find a new group, which it looks for once a second.
     script = f"import os, time; {first}; time.sleep(2); print('up'); time.sleep(10); print('survived')"
     with subprocess.Popen([sys.executable, "-c", WRAPPER, script], stdout=subprocess.PIPE, text=True) as process:
         assert process.stdout.readline() == "up\n"
