@@ -19,7 +19,7 @@ from gossip_grpc import (
     UnavailableError,
     testing,
 )
-from gossip_grpc.client.operations.locks import wait_for_change
+from gossip_grpc.client.operations.locks import release_lock, wait_for_change
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
@@ -270,6 +270,26 @@ async def test_an_overloaded_node_rejects_writes_early_but_renews_its_locks(node
     assert {(error.reason, error.may_have_taken_effect) for error in errors} == {(Reason.DECISION_LIMIT, False)}
     assert len([entry async for entry in nodes[1].kv.list()]) == 10 - len(errors) >= 2
     assert await nodes[1].get_lock("job") is None
+
+
+@pytest.mark.parametrize("is_blocking", [False, True], ids=["asyncio", "blocking"])
+async def test_a_failed_release_is_repeated_long_before_the_ttl_ends(nodes, monkeypatch, is_blocking):
+    failures = [UnavailableError("the deciding member has died")] * 2
+
+    def fail_twice(*arguments, **options):
+        if failures:
+            raise failures.pop()
+        return release_lock(*arguments, **options)
+
+    monkeypatch.setattr("gossip_grpc.client.operations.locks.release_lock", fail_twice)
+    with Client(nodes[0].client_address) as client:
+        if is_blocking:
+            await asyncio.to_thread(lambda: client.lock("job", ttl=60).release())
+        else:
+            async with nodes[0].lock("job", ttl=60):
+                pass
+        async with nodes[1].lock("job", wait=30):
+            assert not failures
 
 
 async def test_a_waiter_is_woken_by_the_release(monkeypatch):
