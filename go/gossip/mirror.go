@@ -17,31 +17,47 @@ var errNotCurrent = errors.New("gossip: the mirror is waiting for a node")
 // Mirror is a local copy of the keys with a prefix. It applies atomic batches as a whole, and keeps its entries during an
 // outage, until they expire. It is safe for concurrent use. Do not modify the entries.
 type Mirror struct {
-	client *Client
-	loaded chan struct{}
-	ended  chan struct{}
+	client   *Client
+	loaded   chan struct{}
+	rejected chan struct{} // also closed at the end
+	ended    chan struct{}
 
 	mu      sync.RWMutex
 	replica replica
 	problem error
 }
 
-// Mirror starts to copy the keys with a prefix, and keeps the copy current until ctx ends or the client is closed.
+// Mirror starts to copy the keys with a prefix, and keeps the copy current until ctx ends or the client is closed. A
+// rejection, as for a wrong token, is logged and retried.
 func (c *Client) Mirror(ctx context.Context, prefix string) *Mirror {
-	m := &Mirror{client: c, loaded: make(chan struct{}), ended: make(chan struct{}), problem: errNotCurrent}
-	go func() {
-		defer close(m.ended)
+	m := &Mirror{client: c, loaded: make(chan struct{}), rejected: make(chan struct{}), ended: make(chan struct{}), problem: errNotCurrent}
+	go m.follow(ctx, prefix)
+	return m
+}
+
+// follow outlasts a rejection, because Get could report the end of the mirror only as an absent key.
+func (m *Mirror) follow(ctx context.Context, prefix string) {
+	c, reject := m.client, sync.OnceFunc(func() { close(m.rejected) })
+	defer close(m.ended)
+	running, cancel := bind(ctx, c.ctx)
+	defer cancel()
+	for {
 		err := c.followPrefix(ctx, prefix, m.apply, func(cause error) { m.interrupt(fmt.Errorf("%w: %w", errNotCurrent, cause)) }, false)
 		m.interrupt(cmp.Or(ctx.Err(), err))
-	}()
-	return m
+		reject()
+		if ctx.Err() != nil || c.ctx.Err() != nil {
+			return
+		}
+		c.config.Logger.Error("gossip: the mirror of "+prefix+" was rejected; retrying", "error", err)
+		sleep(running, rejectedBackoff)
+	}
 }
 
 // Wait returns nil once the mirror is loaded. It returns the cause if a node rejects the watch, or if ctx ends first.
 func (m *Mirror) Wait(ctx context.Context) error {
 	select {
 	case <-m.loaded:
-	case <-m.ended:
+	case <-m.rejected:
 	case <-ctx.Done():
 	}
 	select {
@@ -62,10 +78,10 @@ func (m *Mirror) Lookup(key string) (*gossipv1.Entry, error) {
 	}
 }
 
-// Get returns a key's entry, or nil if the key has no value. It waits until the mirror is loaded, and panics if the mirror
-// ends before that, because nil would claim that the key is absent. So check the result of Wait first, or use Lookup.
+// Get returns a key's entry, or nil if the key has no value. It waits until the mirror is loaded. If you end the
+// mirror before that, through its context or Close, it stays empty. Lookup tells that from an absent key.
 func (m *Mirror) Get(key string) *gossipv1.Entry {
-	m.mustLoad()
+	m.awaitLoad()
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	if entry := m.replica.entries[key]; !hasExpired(entry, time.Now()) {
@@ -76,7 +92,7 @@ func (m *Mirror) Get(key string) *gossipv1.Entry {
 
 // Snapshot returns all entries by their full keys, as of one moment. It waits like Get.
 func (m *Mirror) Snapshot() map[string]*gossipv1.Entry {
-	m.mustLoad()
+	m.awaitLoad()
 	m.mu.RLock()
 	defer m.mu.RUnlock()
 	entries, now := maps.Clone(m.replica.entries), time.Now()
@@ -84,12 +100,13 @@ func (m *Mirror) Snapshot() map[string]*gossipv1.Entry {
 	return entries
 }
 
-func (m *Mirror) mustLoad() {
+func (m *Mirror) awaitLoad() {
 	select {
-	case <-m.loaded: // spares every later read the costlier select of Wait
+	case <-m.loaded: // spares every later read the costlier select
 	default:
-		if err := m.Wait(context.Background()); err != nil {
-			panic(fmt.Errorf("gossip: read of a mirror that has ended without being loaded: %w", err))
+		select {
+		case <-m.loaded:
+		case <-m.ended:
 		}
 	}
 }
