@@ -151,7 +151,7 @@ class HoldState:
     def _try_release(self) -> Generator[ClientCall[Any], Any, GossipError | None]:
         holder, timeout = self._request.holder, min(self._timeout, self.ttl)
         try:
-            yield locks.release_lock(self.name, self.token, holder=holder, timeout=timeout)
+            yield locks.release_lock(self.name, 0, holder=holder, timeout=timeout)  # a repeated grant has a new token
         except GossipError as error:
             self._may_hold &= is_transient(error)
             return error

@@ -107,7 +107,9 @@ def is_granted(request: LockRequest, held: Hold | None) -> bool:
     """Whether a request may proceed, given the lock's hold."""
     if request.action is LockAction.ACQUIRE:
         return held is None or held.holder == request.hold.holder
-    return held is not None and (held.token == request.hold.token or held.holder == request.hold.holder)
+    if request.hold.token:  # a holder whose hold has expired can have a later one
+        return held is not None and held.token == request.hold.token
+    return held is not None and held.holder == request.hold.holder
 
 
 def draft_hold(store: Store, request: LockRequest, now: float) -> PutEntry:

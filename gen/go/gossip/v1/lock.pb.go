@@ -240,7 +240,7 @@ type LockServiceUnlockRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The token of the hold to end. This or `holder` is required, so that a late call cannot end another hold.
 	Token uint64 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Ends the hold of this `holder` of Lock, and rejects its calls of Lock that are still on their way.
+	// Rejects the calls of Lock with this `holder` that are still on their way. Without `token`, it also ends their hold.
 	Holder        string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
