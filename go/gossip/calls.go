@@ -5,6 +5,7 @@ import (
 	"errors"
 	"fmt"
 	"math/rand/v2"
+	"regexp"
 	"slices"
 	"strings"
 	"sync"
@@ -99,6 +100,21 @@ func newError(code codes.Code, reason, format string, arguments ...any) error {
 	return failure.Err()
 }
 
+// unknownService matches a node's message for a service that is newer than the node, which can only suspect a wrong port.
+var unknownService = regexp.MustCompile(`^this port is for clients, .*; (version \S+ has no method \S+) there$`)
+
+// explainError rewrites the messages that would not lead to the cause.
+func explainError(err error, address string) error {
+	failure := status.Convert(err)
+	if found := unknownService.FindStringSubmatch(failure.Message()); found != nil {
+		return newError(failure.Code(), Reason(err), "%s is too old for this call: %s; upgrade all nodes first", address, found[1])
+	}
+	if failure.Code() == codes.Unavailable && Reason(err) == "" { // gRPC does not always name the address
+		return status.Errorf(codes.Unavailable, "gossip: %s: %s", address, failure.Message())
+	}
+	return err
+}
+
 // isForwarded reports whether a node passes a method on to the deciding member, whose role another member can take over.
 func isForwarded(method string) bool {
 	return strings.HasPrefix(method, "/gossip.v1.KeyValueService/") || strings.HasPrefix(method, "/gossip.v1.LockService/")
@@ -163,9 +179,7 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 			}
 			return nil
 		}
-		if status.Code(err) == codes.Unavailable && Reason(err) == "" { // gRPC does not always name the address
-			err = status.Errorf(codes.Unavailable, "gossip: %s: %s", l.address, status.Convert(err).Message())
-		}
+		err = explainError(err, l.address)
 		isInDoubt = isInDoubt || rule != gossipv1.Retry_RETRY_READ_ONLY && reached.Addr != nil && MayHaveTakenEffect(err)
 		if !isForwarded(method) && Reason(err) == "MEMBER_UNREACHABLE" {
 			return err // the result that the caller has asked for, as with Ping

@@ -14,7 +14,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.client.operations.locks import release_lock, wait_for_change
 from gossip_grpc.core.conditional_call import unknown_outcome_error
-from gossip_grpc.errors import NotReadyError, Reason
+from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
 from tests.stock_clients.contract_programs import LANGUAGES, build_program
 from tests.stock_clients.operations import expect_last, open_streams
@@ -325,6 +325,18 @@ async def test_bad_input_fails_at_once_although_the_wait_has_no_limit(node, conn
         for words in (("leader", "''"), ("read", "local"), ("read", "local", *range(101)), ("confirm", "''")):
             assert (await program.attempt(*words)).words[0] == "INVALID_ARGUMENT", (program, words)
     assert await node.locks() == []
+
+
+async def test_a_node_without_locks_is_called_too_old(node, connect, monkeypatch):
+    async def reject(self, request, context):
+        problem = "version 0.1.0 has no method 'gossip.v1.LockService/Lock'"
+        words = f"this port is for clients, and peers call node.test:7946; {problem} there"
+        raise LocalError(words, reason=Reason.NOT_IMPLEMENTED)
+
+    monkeypatch.setattr(ConditionalWrites, "decide", reject)
+    for program in await connect(node.client_address):
+        message = " ".join((await request_lock(program).expect("NOT_IMPLEMENTED")).responses[0].words)
+        assert re.search(f"{node.client_address}.* too old for this call: version 0.1.0 .*; upgrade all", message)
 
 
 async def test_a_site_without_voters_is_asked_once_and_still_serves_local_reads(node, stack, connect, calls):

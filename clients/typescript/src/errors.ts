@@ -50,8 +50,12 @@ function isUnstarted({ code, details }: ServiceError): boolean {
   return code === status.UNAVAILABLE && /^(No connection established|Stream refused by server)/.test(details);
 }
 
-/** Shortens a connection error of grpc-js, which gives no cause if the other side has hung up. */
+/** Rewrites the messages that would not lead to the cause. */
 function explain(details: string): string {
+  // A node cannot know that a service is newer than itself, so it suspects a wrong port.
+  const missing = /^this port is for clients, .*; (version \S+ has no method \S+) there$/.exec(details)?.[1];
+  if (missing) return `the node is too old for this call: ${missing}; upgrade all nodes first`;
+  // grpc-js gives no cause if the other side has hung up.
   const cause = /^No connection established. Last error: (?:Error: )?(.*?)\.?\s*(?:Resolution note: )?$/s.exec(
     details,
   )?.[1];

@@ -14,12 +14,15 @@ import java.time.Duration;
 import java.util.Map;
 import java.util.Optional;
 import java.util.Set;
+import java.util.regex.Pattern;
 
 /** A failed call or stream. Decide by {@link #reason()} and {@link #mayHaveTakenEffect()}, because messages may change. */
 public final class GossipException extends StatusRuntimeException {
   private static final long serialVersionUID = 1;
   private static final Metadata.Key<com.google.rpc.Status> DETAILS =
       Metadata.Key.of("grpc-status-details-bin", ProtoUtils.metadataMarshaller(com.google.rpc.Status.getDefaultInstance()));
+  // A node cannot know that a service is newer than itself, so it suspects a wrong port.
+  private static final Pattern UNKNOWN_SERVICE = Pattern.compile("^this port is for clients, .*; (version \\S+ has no method \\S+) there$");
 
   private final boolean mayHaveTakenEffect;
 
@@ -84,6 +87,7 @@ public final class GossipException extends StatusRuntimeException {
       cause = cause.getCause();
     }
     String description = String.valueOf(getStatus().getDescription()).lines().findFirst().orElse(""); // Netty appends its internals
+    description = UNKNOWN_SERVICE.matcher(description).replaceFirst("the node is too old for this call: $1; upgrade all nodes first");
     String message = context + ": " + description + (cause == null || cause.getMessage() == null ? "" : " (" + cause.getMessage() + ")");
     if (hasBadCertificate()) {
       message += "; the node's certificate does not match the client's CA and server name";
