@@ -16,7 +16,7 @@ the program adds no retries. The responses are:
     close client                         expire KEY SECONDS             peek KEY -> [VALUE]
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
-    keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload -> written, REASON|confirmed, ...
+    keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload|publish -> written, REASON|confirmed, ...
     gaps TOPIC -> gap
 
     hold GATE NAME TTL WAIT|- VALUE -> held TOKEN, [lost], released     holds GATE -> true|false
@@ -28,8 +28,8 @@ the program adds no retries. The responses are:
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
 The word `''` is an empty text.
 `peek` reads the last mirror.
-The verbs of the second group are streams. `sell` is one caller that twice writes a key, awaits `proceed`, and waits
-for a copy. With a receipt, it reads the key before that wait.
+The verbs of the second group are streams. `sell` is one caller that twice writes a key or an event, awaits `proceed`,
+and waits for a copy. With a receipt, it reads the key before that wait.
 
 `hold`, `rename` and `linger` are streams that await `proceed GATE`: before the release, between a read and its
 transaction, and in the first call of an update's function. `fenced` writes under that hold. `confirm` is a linearizable

@@ -319,6 +319,21 @@ async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node
         await expect_outcome(key, "confirmed", 4)  # although the writes of later callers are still lost
 
 
+async def test_a_wait_for_copies_reports_an_event_that_was_lost_in_a_restart(start_node, connect, tmp_path):
+    flags = "--client-listen", (address := free_ports(1)[0]), "--data-dir", tmp_path / "a"
+    alone, programs = await start_node("a", *flags), await connect(address)
+    sales = open_streams(programs, "sell", "orders", "publish")
+    await expect_last(sales, "written")
+    alone.process.terminate()  # its disk then covers the events' sequences, so only their ranges show the loss
+    await alone.process.wait()
+    restarted = await start_node("a", *flags)
+    await agree([restarted, await start_node("b", "--join", restarted.peer_address)], members=2)
+    for count, outcome in ((2, "SESSION_LOST"), (4, "confirmed")):
+        await call_each(programs, "proceed", "orders")
+        await until(lambda count=count: all(len(items) >= min(count + 1, 4) for items in sales.values()))
+        assert {one: items[count - 1].words[-1] for one, items in sales.items()} == dict.fromkeys(programs, outcome)
+
+
 async def test_a_program_that_repeats_only_its_last_write_counts_once(lone_node, connect):
     address, lose_writes = lone_node
     programs = [one for one in await connect(address) if one.name == "python"]  # the others need a receipt

@@ -207,6 +207,8 @@ public class Contract {
       var client = shared.withReceipt(new Receipt());
       if (mode.endsWith("upload")) {
         upload(client, key);
+      } else if (mode.equals("publish")) {
+        client.publish(key, "sale");
       } else {
         client.put(key, "sale");
       }

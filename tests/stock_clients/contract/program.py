@@ -168,7 +168,10 @@ def watch_keys(prefix):
 def sell(key, mode):
     gates[key] = SimpleQueue()
     for _ in range(2):  # a thread needs no receipt
-        client.kv.put_many({key: "sale"}) if mode.endswith("upload") else client.kv.put(key, "sale")
+        if mode == "publish":
+            client.event.publish(key, "sale")
+        else:
+            client.kv.put_many({key: "sale"}) if mode.endswith("upload") else client.kv.put(key, "sale")
         yield ["written"]
         gates[key].get()
         try:

@@ -120,7 +120,8 @@ const verbs: Record<string, Verb> = {
     for (const _ of [1, 2]) {
       const options = { timeout, receipt: new Receipt() };
       const entries = [{ key, value: { kind: { case: "text" as const, value: "sale" } } }];
-      await (mode.endsWith("upload") ? client.stub(KeyValueService).putMany([{ entries }], options) : client.put(key, "sale", options));
+      if (mode.endsWith("upload")) await client.stub(KeyValueService).putMany([{ entries }], options);
+      else await client[mode === "publish" ? "publish" : "put"](key, "sale", options);
       yield ["written"];
       await openGate(key);
       const report = (call: Promise<unknown>) => call.then(() => "confirmed", (error) => error.reason);

@@ -277,7 +277,7 @@ func sell(ctx context.Context, client *gossip.Client, key, mode string, emit fun
 	}
 	for range 2 {
 		ctx := gossip.WithReceipt(ctx)
-		if err := write(ctx, client, key, strings.HasSuffix(mode, "upload")); err != nil {
+		if err := write(ctx, client, key, mode); err != nil {
 			return err
 		}
 		emit("written")
@@ -287,8 +287,10 @@ func sell(ctx context.Context, client *gossip.Client, key, mode string, emit fun
 	return nil
 }
 
-func write(ctx context.Context, client *gossip.Client, key string, isUpload bool) error {
-	if !isUpload {
+func write(ctx context.Context, client *gossip.Client, key, mode string) error {
+	if mode == "publish" {
+		return client.Publish(ctx, key, "sale")
+	} else if !strings.HasSuffix(mode, "upload") {
 		return client.Put(ctx, key, "sale")
 	}
 	upload, err := client.KV.PutMany(ctx)
