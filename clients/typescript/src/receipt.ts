@@ -33,7 +33,8 @@ export class Receipt {
     if (!session) return this;
     if (session.clock >= (this.#clock ?? 0n)) this.#clock = session.clock;
     this.#sequences.advance([...session.dots, ...session.complete]);
-    for (const range of session.events) {
+    // A session that the application has stored may predate this field.
+    for (const range of session.events ?? []) {
       const span = { ...(this.#events.get(nameOrigin(range)) ?? range) };
       if (range.first < span.first) span.first = range.first;
       if (range.last > span.last) span.last = range.last;
