@@ -17,7 +17,10 @@ const MIN_ATTEMPT = 250;
 export interface CallOptions {
   /** The milliseconds that the call may take, with all its retries. Default: the client's `timeout`. */
   timeout?: number;
-  /** Cancels the call, which then rejects with the signal's reason. A cancelled write may have taken effect. */
+  /**
+   * Cancels the call, which then rejects with the signal's reason. A cancelled write may have taken effect, so it gives
+   * `OUTCOME_UNKNOWN` in place of a reason that is a `GossipError`.
+   */
   signal?: AbortSignal;
   /** A write is added to this receipt. A call or a stub's stream sees the writes that are in it, and a wait for copies covers them. */
   receipt?: Receipt;
@@ -85,13 +88,24 @@ export async function call<I extends DescMessage, O extends DescMessage>(
       }
     }
   } catch (error) {
-    options.signal?.throwIfAborted();
+    throwIfAborted(options.signal, mayHaveTakenEffect);
     const cause = connection.closed.aborted ? connection.closed.reason : error;
     if (!(cause instanceof GossipError)) throw cause;
     throw new GossipError(cause.message, cause.code, { ...cause, mayHaveTakenEffect });
   } finally {
     scope.abort();
   }
+}
+
+/** Throws a signal's reason, unless that is a `GossipError`, as from a lost hold, and would deny a write that was sent. */
+function throwIfAborted(signal: AbortSignal | undefined, mayHaveTakenEffect: boolean): void {
+  const cause = signal?.reason;
+  if (mayHaveTakenEffect && cause instanceof GossipError) {
+    const message = `the write was cancelled, and may have been applied: ${cause.message}`;
+    const error = new GossipError(message, status.UNKNOWN, { reason: "OUTCOME_UNKNOWN", mayHaveTakenEffect });
+    throw Object.assign(error, { cause });
+  }
+  signal?.throwIfAborted();
 }
 
 /** The ID makes all attempts count once, and tells the nodes for how many seconds they must remember it. */
@@ -116,7 +130,7 @@ export async function* stream<I extends DescMessage, O extends DescMessage>(
     const link = await awaitLink(connection, scope.signal, deadline);
     yield* link.stream(method, requests, scope.signal, hasDeadline ? deadline : Infinity);
   } catch (error) {
-    options.signal?.throwIfAborted();
+    throwIfAborted(options.signal, error instanceof GossipError && error.mayHaveTakenEffect);
     throw error;
   } finally {
     scope.abort();

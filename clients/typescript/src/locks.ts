@@ -235,7 +235,8 @@ async function acquire(connection: Connection, claim: Claim, options: LockOption
       if (performance.now() >= giveUpAt + connection.settings.timeout)
         throw createTimeoutError(`the site grants the lock ${name} too slowly for its TTL; raise ttl`);
     } catch (error) {
-      if (signal?.aborted || !isOutage(connection, error) || performance.now() >= giveUpAt) throw error;
+      signal?.throwIfAborted();
+      if (!isOutage(connection, error) || performance.now() >= giveUpAt) throw error;
       if (!hasWarned) connection.settings.warn(`still trying to acquire the lock ${name}: ${error.message}`);
       hasWarned = true;
       await pause(RETRY_DELAY, signal);

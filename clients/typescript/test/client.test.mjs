@@ -13,6 +13,7 @@ import { Client, Receipt } from "gossip-grpc";
 import { ClusterService } from "gossip-grpc/v1/cluster";
 import { DiscoveryService, DiscoveryServiceWatchResponseSchema } from "gossip-grpc/v1/discovery";
 import { KeyValueEventKind, KeyValueService, KeyValueServiceWatchResponseSchema } from "gossip-grpc/v1/kv";
+import { LockService } from "gossip-grpc/v1/lock";
 import { QueryService } from "gossip-grpc/v1/query";
 import { SetService } from "gossip-grpc/v1/set";
 import { convertError } from "../dist/errors.js";
@@ -417,6 +418,36 @@ test("a drain includes the earlier registrations of its instance, and no later o
   assert.equal((await client.resolve("retagged")).length, 1);
   await held[2].drain({ wait: 0 });
   assert.deepEqual(await client.resolve("retagged"), []);
+});
+
+test("a call that a lost hold cancels does not deny its write, and frees its lock", async (t) => {
+  const { proxied, relays } = await connectThroughProxy(t);
+  const entries = [{ key: "doubt/upload", value: { kind: { case: "text", value: "v" } } }];
+  let results;
+  const work = async (hold) => {
+    const { signal } = hold;
+    for (const relay of relays) relay.isMuted = true;
+    const calls = Promise.allSettled([
+      proxied.put("doubt/put", "v", { signal }),
+      proxied.apply({ hold, put: { "doubt/apply": "v" } }, { signal }),
+      proxied.stub(KeyValueService).putMany([{ entries }], { signal }),
+      proxied.lock("doubt/inner", assert.fail, { ttl: 60_000, signal }),
+    ]);
+    for (const key of ["doubt/put", "doubt/apply", "doubt/upload"]) await until(() => client.get(key));
+    await client.stub(LockService).unlock({ name: hold.name, token: BigInt(hold.token) });
+    results = await calls;
+    await assert.rejects(proxied.put("doubt/late", "v", { signal }), {
+      reason: "LOCK_LOST",
+      mayHaveTakenEffect: false,
+    });
+    throw results[0].reason;
+  };
+  await assert.rejects(client.lock("doubt/outer", work, { ttl: 3_000 }), { reason: "LOCK_LOST" });
+  assert.deepEqual(
+    results.map(({ reason }) => [reason?.reason, reason?.mayHaveTakenEffect]),
+    [...Array(3).fill(["OUTCOME_UNKNOWN", true]), ["LOCK_LOST", false]],
+  );
+  await client.lock("doubt/inner", () => {}, { wait: 10_000 });
 });
 
 test("a lock outlasts its signal until the work has ended, and is released after an error", async () => {
