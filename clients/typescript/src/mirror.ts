@@ -13,6 +13,7 @@ import { GossipError } from "./errors.js";
 import { KeyValueService } from "./gen/gossip/v1/kv_pb.js";
 import { makeAbortable } from "./iterators.js";
 import type { Link } from "./link.js";
+import { checkOptions } from "./options.js";
 import { type Entries, type KeyChange, Replica } from "./replica.js";
 import type { Value } from "./values.js";
 import { Changes, createScope } from "./waiting.js";
@@ -76,8 +77,9 @@ export class Mirror {
   }
 
   /** Yields the mirror when it is ready, and after its entries or `isStale` have changed. A slow loop skips states. */
-  changes(): AsyncGenerator<this> {
-    return makeAbortable(this.#scope.signal, (signal) => this.#followChanges(signal));
+  changes(options: { signal?: AbortSignal } = {}): AsyncGenerator<this> {
+    checkOptions(options, "signal");
+    return makeAbortable(options.signal, (signal) => this.#followChanges(signal));
   }
 
   close(): void {
@@ -92,9 +94,11 @@ export class Mirror {
   async *#followChanges(signal: AbortSignal): AsyncGenerator<this> {
     for (let seen = -1, wasStale = true; ; ) {
       const hasChanged = () => this.#replica.entries && (this.#version !== seen || this.isStale !== wasStale);
-      await this.#changes.until(hasChanged, signal);
+      const waiting = createScope(signal, this.#scope.signal);
+      await this.#changes.until(hasChanged, waiting.signal);
+      waiting.abort();
       if (this.#error) throw this.#error;
-      if (signal.aborted) return;
+      if (signal.aborted || this.#scope.signal.aborted) return;
       [seen, wasStale] = [this.#version, this.isStale];
       yield this;
     }

@@ -31,8 +31,9 @@ export interface DrainableRegistration extends Registration {
   /**
    * Hides the instance from lookups, and then waits for clients to notice: `wait` milliseconds, by default 5,000. Call this
    * before a graceful shutdown. In an outage, the instance drains once a node is back. To end a drain, register again.
+   * A `signal` ends only the wait.
    */
-  drain(options?: { wait?: number }): Promise<void>;
+  drain(options?: { wait?: number; signal?: AbortSignal }): Promise<void>;
 }
 
 export async function register(
@@ -138,13 +139,15 @@ export async function register(
       });
   });
 
-  async function drain(options: { wait?: number } = {}) {
-    checkOptions(options, "wait");
+  async function drain(options: { wait?: number; signal?: AbortSignal } = {}) {
+    checkOptions(options, "wait", "signal");
     const { wait = DRAIN_WAIT } = options;
     if (!(wait >= 0 && wait < 2 ** 31))
       throw new RangeError(`wait must be 0 to ${2 ** 31 - 1} milliseconds, not ${wait}`);
     await Promise.all([scope.signal.aborted || drainEarlier(), startDrain()]);
-    await changes.until(() => false, scope.signal, wait);
+    const waiting = createScope(scope.signal, options.signal);
+    await changes.until(() => false, waiting.signal, wait);
+    waiting.abort();
   }
 
   return { close: () => scope.abort(), drain };

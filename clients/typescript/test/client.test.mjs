@@ -356,6 +356,18 @@ test("a late start is a gap only if it has missed an event", async (t) => {
   assert.deepEqual({ gaps, events }, { gaps: ["missed"], events: ["live", "live"] });
 });
 
+test("a signal ends the wait of a drain, and a loop over a mirror's changes", async () => {
+  const controller = new AbortController();
+  const { signal } = controller;
+  const [mirror, registration] = [client.mirror("quiet/"), await client.register({ service: "quiet", port: 80 })];
+  const drained = registration.drain({ wait: 3_600_000, signal });
+  await until(async () => !(await client.resolve("quiet")).length);
+  for await (const _ of mirror.changes({ signal })) setImmediate(() => controller.abort());
+  await drained;
+  for await (const _ of mirror.changes()) setImmediate(() => mirror.close());
+  registration.close();
+});
+
 test("concurrent calls share one listener on a signal", async () => {
   const { signal } = new AbortController();
   const calls = Array.from({ length: 12 }, () => client.update("listeners", () => "", { signal }));
