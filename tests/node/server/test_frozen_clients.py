@@ -62,6 +62,35 @@ async def test_the_oldest_of_too_many_small_unread_responses_is_dropped(engine, 
             assert {await newer.read_outcome(stream) for stream in STREAMS} == {"OK"}
 
 
+async def test_health_checks_count_towards_the_same_limit(engine, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(slow_readers, "MAX_UNREAD_CALLS", len(STREAMS))
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
+    async with Node(config()) as node:
+        await node.kv.put("k", "v")
+        async with connect(node.client_address, window=0) as older, connect(node.client_address, window=0) as newer:
+            older.send(call(1, "Get", GET))
+            await older.read_until(lambda: 1 in older.headers)
+            newer.send(b"".join(call(stream, "/grpc.health.v1.Health/Check", b"") for stream in STREAMS))
+            assert await older.read_outcome(1) in {"RESET", "CLOSED"}
+
+
+async def test_the_oldest_of_too_many_watches_that_ended_unread_is_dropped(engine, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(slow_readers, "MAX_UNREAD_CALLS", 1)
+    monkeypatch.setattr(slow_readers, "MAX_STALLED_STREAMS", 1)
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
+    monkeypatch.setattr(listeners, "STALLED_STREAM_TIMEOUT", 0.2)
+    async with Node(config()) as node:
+        await node.kv.put("k", "v")
+        async with connect(node.client_address, window=0) as older, connect(node.client_address, window=0) as newer:
+            for client in older, newer:
+                client.send(call(1, "Watch", b""))
+                await client.read_until(lambda: 1 in client.headers)  # noqa: B023
+                await until(lambda: not node.running.watchers.count)
+            assert await older.read_outcome(1) in {"RESET", "CLOSED"}
+            newer.send(window_setting(65_535))
+            assert await newer.read_outcome(1) == "RESOURCE_EXHAUSTED"
+
+
 @pytest.mark.parametrize(("host", "is_ended"), [("127.0.0.1", True), ("::", True), ("127.0.0.2", False)])
 def test_only_the_connections_of_the_stopping_listener_are_ended(host, is_ended):
     with contextlib.ExitStack() as stack:

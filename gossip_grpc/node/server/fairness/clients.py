@@ -25,7 +25,7 @@ from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES
 from gossip_grpc.node.server.access.callers import forwarded_address
 from gossip_grpc.node.server.access.rights import AccessGuard, AuditLog, Credential
 from gossip_grpc.node.server.fairness.fair_queue import FairQueue, Flow
-from gossip_grpc.node.server.fairness.slow_readers import SlowReaders
+from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls
 from gossip_grpc.node.server.methods import Caller
 
 MAX_QUEUED_BYTES = 256 << 20
@@ -163,6 +163,7 @@ class ClientTable:
     def __init__(self, guard: AccessGuard | None = None) -> None:
         self.queue = FairQueue()
         self.responses = ResponseBudget(SlowReaders().drop_reader)
+        self.unread = UnreadCalls()
         self.open_bytes = self.waiting_calls = 0
         self._waiters: dict[Lane, dict[_Waiter, None]] = {}  # both in the order of their turns
         self._is_admission_scheduled = False

@@ -15,6 +15,9 @@ LOG_PERIOD, MAX_LOGGED_HOSTS = 60.0, 20
 MAX_UNREAD_CALLS = 20_000
 """More than can be open at once (`MAX_QUEUED_BYTES`), so that one commit which ends them all drops none."""
 
+MAX_STALLED_STREAMS = 2_000
+"""The same for grpcio's streams that have ended behind a blocked response. Each is larger, and has waited long."""
+
 
 class SlowReaders:
     """Ends the calls that `ResponseBudget` or `UnreadCalls` names."""
@@ -46,19 +49,20 @@ class UnreadCalls:
     dropped, since a client that reads has its responses within moments.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, *, are_streams: bool = False) -> None:
+        self._limit = MAX_STALLED_STREAMS if are_streams else MAX_UNREAD_CALLS
         self._callers: OrderedDict[Any, str] = OrderedDict()  # with their peers
         self._readers = SlowReaders()
 
     def add(self, caller: Any) -> None:
         """Count a call until `discard`."""
         self._callers[caller] = caller.peer()
-        if len(self._callers) > MAX_UNREAD_CALLS:
+        if len(self._callers) > self._limit:
             # unsupervised: it only resets calls, which may be on the connection that is sending now
             asyncio.get_running_loop().call_soon(self._drop_oldest)
 
     def _drop_oldest(self) -> None:
-        if len(self._callers) > MAX_UNREAD_CALLS:
+        if len(self._callers) > self._limit:
             self._readers.drop_reader(*self._callers.popitem(last=False))
 
     def discard(self, caller: Any) -> None:

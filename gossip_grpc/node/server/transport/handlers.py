@@ -93,7 +93,8 @@ class Handlers(grpc.GenericRpcHandler):
         self._cluster = cluster
         self.admission = AdmissionControl()
         self._budget = clients.responses if clients else ResponseBudget(SlowReaders().drop_reader)
-        self._unread = UnreadCalls()
+        self._unread = clients.unread if clients else UnreadCalls()
+        self._stalled = UnreadCalls(are_streams=True)
         self._handlers = {method.name: self._build_handler(method) for method in methods}
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
@@ -161,6 +162,7 @@ class Handlers(grpc.GenericRpcHandler):
     def _end_call(self, reservation: Reservation, context: Any) -> None:
         reservation.close()
         self._unread.discard(context)
+        self._stalled.discard(context)
 
     async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
         """Return the serialized response of a call that has only one."""
@@ -183,7 +185,7 @@ class Handlers(grpc.GenericRpcHandler):
         (reservation := self._reserve_for_call(method, context, call, owner)).bind_task()
         async with (
             contextlib.aclosing(self.methods.handle_stream(method.name, request, context)) as responses,
-            _response_writer(context, method.response, self._cluster) as write,
+            _response_writer(context, method.response, self._cluster, None if is_shared else self._stalled) as write,
         ):
             call.start_stream()
             async for response in responses:
@@ -210,11 +212,14 @@ class Handlers(grpc.GenericRpcHandler):
 
 
 @contextlib.asynccontextmanager
-async def _response_writer(context: Any, kind: Any, cluster: str) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
+async def _response_writer(
+    context: Any, kind: Any, cluster: str, stalled: UnreadCalls | None
+) -> AsyncIterator[Callable[[bytes], Awaitable[None]]]:
     """Yield a function that writes a stream's responses, and send keepalives while the stream is idle.
 
     gRPC allows only one write at a time. The cluster name is sent with the first response and not earlier, so that a
-    call which fails immediately has only trailers.
+    call which fails immediately has only trailers. The status queues behind a blocked write, and so keeps the call in
+    memory until its client reads. `stalled` counts such a call, unless the engine does.
     """
     keepalive = empty(kind).SerializeToString()
     keepalive_task: asyncio.Task[None] | None = None
@@ -254,6 +259,9 @@ async def _response_writer(context: Any, kind: Any, cluster: str) -> AsyncIterat
     finally:
         if needs_headers and keepalive_task is not None:  # the task has not started, and would wait for the lock
             keepalive_task.cancel()
+        is_blocked = is_writing or not (keepalive_task is None or keepalive_task.done())
+        if stalled and is_blocked and (task := asyncio.current_task()) and not task.cancelling():
+            stalled.add(context)
         # While a keepalive's headers are in flight, grpcio would add headers to the status, fail, and never end the
         # call. The keepalive itself is not awaited, because a caller that does not read can block it.
         await headers_lock.acquire()
