@@ -26,6 +26,8 @@ from gossip_grpc.process.security.client_certificates import (
 
 MAX_CHAIN_LENGTH = 16
 
+_CLIENT_KINDS = frozenset({"DNSName", "UniformResourceIdentifier"})
+
 
 @lru_cache(maxsize=10_000)
 def find_trust_end(authorities: bytes, leaf: bytes, *issuers: bytes) -> float:
@@ -78,7 +80,8 @@ def list_signers(issued: x509.Certificate, candidates: Sequence[x509.Certificate
 def list_permitted_kinds(authorities: bytes, leaf: bytes, *issuers: bytes) -> frozenset[str] | None:
     """Return the kinds of names for which all constrained CAs of a caller have a permitted subtree; None without one.
 
-    TLS libraries check only those kinds. So a CA that is limited to `team.example` could issue any URI.
+    TLS libraries check only those kinds. So a CA that is limited to `team.example` could issue any URI. A CA that only
+    excludes DNS names or URIs permits both kinds, but no common name, which could spell an excluded name.
     """
     sent = _parse_certificates(b"\n".join(issuers))[:MAX_CHAIN_LENGTH]
     chain = [*_parse_certificates(leaf), *sent]
@@ -92,8 +95,11 @@ def list_permitted_kinds(authorities: bytes, leaf: bytes, *issuers: bytes) -> fr
 
 def _read_permitted_kinds(certificate: x509.Certificate) -> frozenset[str]:
     with suppress(*UNREADABLE):
-        subtrees = read_extensions(certificate)[x509.NameConstraints].permitted_subtrees
-        return frozenset(type(each).__name__ for each in subtrees or ())
+        constraints = read_extensions(certificate)[x509.NameConstraints]
+        if constraints.permitted_subtrees:
+            return frozenset(type(each).__name__ for each in constraints.permitted_subtrees)
+        if any(type(each).__name__ in _CLIENT_KINDS for each in constraints.excluded_subtrees or ()):
+            return _CLIENT_KINDS
     return frozenset()
 
 

@@ -204,11 +204,14 @@ class TrustCheck:
         """Return a caller's alternative names, or else its common name, as far as its CAs may issue them."""
         identity = caller.auth_context()
         dns_names, uris = identity.get(_DNS, ()), identity.get("peer_uri", ())
-        found = [*dns_names, *uris] or identity.get("x509_common_name", ())
+        found = () if dns_names or uris else identity.get("x509_common_name", ())
+        # An access file tells the kinds apart by the colon, and a CA's rules for one kind do not apply to the other.
+        dns_names, uris = [each for each in dns_names if b":" not in each], [each for each in uris if b":" in each]
+        found = found or [*dns_names, *uris]
         if self._watched is not None and (chain := read_chain(identity)):
             kinds = _load_chains().list_permitted_kinds(self._watched.current.authorities, *chain)
             if kinds is not None:
-                found = [*dns_names] * ("DNSName" in kinds) + [*uris] * ("UniformResourceIdentifier" in kinds)
+                found = dns_names * ("DNSName" in kinds) + uris * ("UniformResourceIdentifier" in kinds)
         return [name.decode(errors="replace") for name in found]
 
 
@@ -224,20 +227,26 @@ def names_of(caller: Any) -> list[str]:
     return [each.decode(errors="replace") for each in caller.auth_context().get(_DNS, ())]
 
 
-def check_node(name: str, caller: Any) -> None:
+def check_node(name: str, caller: Any, trust: TrustCheck) -> None:
     """Reject a caller that does not have a node certificate.
 
     Args:
         name: the DNS name that every node certificate has.
+        trust: has the CAs of the peer port.
 
     Raises:
-        RemoteError: the certificate lacks that name.
+        RemoteError: the certificate lacks that name, or its CA may not issue it.
     """
     names = names_of(caller)
     if name not in names:
         raise RemoteError(
             f"the caller's certificate must have the name {name}, as node certificates do; it has "
             f"{', '.join(names) or 'none'}",
+            reason=Reason.WRONG_CERTIFICATE,
+        )
+    if name not in trust.list_names(caller):
+        raise RemoteError(
+            f"a CA in the caller's chain permits no DNS names; add {name} to its name constraints",
             reason=Reason.WRONG_CERTIFICATE,
         )
 

@@ -13,9 +13,10 @@ import pytest
 from cryptography import x509
 
 from gossip_grpc import ConfigError, Node
-from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
+from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, peer_pb2, peer_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.node.server import stream_checks
 from gossip_grpc.node.server.access import certificates
+from gossip_grpc.node.wire.links import PROTOCOL_VERSION
 from gossip_grpc.process.security import chains, tls
 from gossip_grpc.process.security.chains import find_trust_end
 from gossip_grpc.process.security.sources import reload_together
@@ -175,6 +176,65 @@ async def test_a_pinned_client_cannot_call_with_a_certificate_that_it_has_signed
         await own.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
         with pytest.raises(grpc.RpcError):
             await signed.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+
+
+async def test_a_ca_cannot_issue_a_forbidden_name_in_a_field_of_another_kind(engine, tmp_path):  # noqa: F811
+    dns, uri = x509.DNSName, x509.UniformResourceIdentifier
+    excluding = intermediate(IS_CA, x509.NameConstraints(None, [dns("admin.example")]))
+    (tmp_path / "ca.crt").write_bytes(ROOT.pem)
+    entry = '[[client]]\ncertificate = "{}"\nrole = "write"\n'
+    (tmp_path / "access.toml").write_text(
+        "".join(map(entry.format, ("admin.example", "a.example", "id://x/a.example")))
+    )
+    cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
+    files = {"client_tls_ca": str(tmp_path / "ca.crt"), "access_file": str(tmp_path / "access.toml")}
+
+    async def can_write(issuer, name, subject="CN=An App"):
+        async with connect(node, issue(issuer, x509.SubjectAlternativeName([name]), name=subject)) as channel:
+            try:
+                await channel.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+            except grpc.RpcError:
+                return False
+            return True
+
+    async with Node(config(client_tls_cert=cert, client_tls_key=key, insecure="on", **files)) as node:
+        await node.wait_ready()
+        assert await can_write(excluding, dns("a.example"))
+        assert await can_write(excluding, uri("id://x/a.example"))
+        assert await can_write(ROOT, x509.RFC822Name("a@b.example"), "CN=admin.example")
+        assert not await can_write(excluding, x509.RFC822Name("a@b.example"), "CN=admin.example")
+        assert not await can_write(excluding, uri("admin.example"))
+        assert not await can_write(intermediate(IS_CA, CONSTRAINT), dns("id://x/a.example"))
+
+
+async def test_a_ca_that_is_limited_to_uris_issues_no_node_certificate(tmp_path):
+    (tmp_path / "ca.crt").write_bytes(ROOT.pem)
+    cert, key = issue(ROOT, names("example", "n1.example")).save(tmp_path / "node.crt")
+    files = {"peer_tls_cert": cert, "peer_tls_key": key, "peer_tls_ca": str(tmp_path / "ca.crt")}
+    request = peer_pb2.ProbeRequest(
+        sender={
+            "cluster": "default",
+            "protocol": PROTOCOL_VERSION,
+            "node_id": "n2",
+            "generation": 1,
+            "address": "127.0.0.1:1",
+        },
+        target_node_id="n1",
+    )
+
+    async def probe(constraint):
+        issued = issue(intermediate(IS_CA, constraint), names("example", "n2.example"))
+        own_key = issued.key.private_bytes(PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
+        credentials = grpc.ssl_channel_credentials(ROOT.pem, own_key, issued.chain)
+        options = [("grpc.ssl_target_name_override", "example")]
+        async with grpc.aio.secure_channel(node.peer_address, credentials, options) as channel:
+            return await peer_pb2_grpc.PeerServiceStub(channel).Probe(request, timeout=DEADLINE)
+
+    async with Node(config("n1", peer_tls_name="example", **files)) as node:
+        await node.wait_ready()
+        assert (await probe(CONSTRAINT)).sender.node_id == "n1"
+        with pytest.raises(grpc.RpcError, match="name constraints"):
+            await probe(x509.NameConstraints([x509.UniformResourceIdentifier("team")], None))
 
 
 async def test_a_constrained_ca_issues_no_identity_of_another_kind(engine, tmp_path):  # noqa: F811
