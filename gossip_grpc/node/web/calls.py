@@ -27,7 +27,7 @@ from google.rpc.status_pb2 import Status
 from gossip_grpc.common import parsing
 from gossip_grpc.common.responses import REASON, empty
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
-from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.access.admission import AdmissionControl
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, ClientTable
@@ -120,7 +120,7 @@ class _WireFormat:
     Attributes:
         envelopes: "connect", "grpc-web", or empty for a plain body.
         base64: whether bodies are base64, for browsers that cannot read binary streams.
-        is_strict: whether unknown fields are rejected.
+        is_strict: whether the JSON is written by hand; see `from_json`.
     """
 
     media: str
@@ -138,10 +138,8 @@ class _WireFormat:
         return self._from_json(method, raw)
 
     def _from_json(self, method: RpcMethod, raw: bytes) -> Message:
-        # An unknown field of Apply may be meant as a condition.
-        is_strict = self.is_strict or method.request is kv_pb2.KeyValueServiceApplyRequest
         try:
-            return from_json(method.request, raw, is_strict=is_strict, is_write=_is_write(method.name))
+            return from_json(method.request, raw, is_strict=self.is_strict, is_write=_is_write(method.name))
         except FieldError as error:
             raise LocalError(str(error), field=error.field) from None
         except (json_format.ParseError, ValueError, RecursionError) as error:
@@ -258,7 +256,7 @@ class JsonCalls:
         if exchange.method != "POST" or form is None:
             await _reject_unsupported(exchange)
             return
-        if "connect-protocol-version" in exchange.headers:  # a generated client, which may know newer fields
+        if "connect-protocol-version" in exchange.headers:  # usually a generated client
             form = replace(form, is_strict=False)
         try:
             method = self._methods.find(exchange.path)

@@ -80,8 +80,9 @@ def from_json(kind: type[Message], raw: bytes, *, is_strict: bool, is_write: boo
 
     Args:
         raw: the JSON; an empty body is an empty message.
-        is_strict: whether to reject unknown fields and enum values, which protobuf ignores, and empty selectors.
-        is_write: whether to reject, even if not strict, the unknown fields without which a write does something else.
+        is_strict: whether to reject also what a generated client may send without its user's doing: empty selectors,
+            and unknown fields in a session, which it may have received from a newer node.
+        is_write: whether an unknown field may be meant as a condition.
 
     Raises:
         ValueError: the request is invalid; also json_format.ParseError.
@@ -91,7 +92,7 @@ def from_json(kind: type[Message], raw: bytes, *, is_strict: bool, is_write: boo
     if not isinstance(found, dict):
         raise ValueError("it must be an object")
     fields = _RequestValidator(is_strict, is_write).check_message(kind.DESCRIPTOR, found, "")
-    return json_format.ParseDict(fields, kind(), ignore_unknown_fields=not is_strict)
+    return json_format.ParseDict(fields, kind())
 
 
 def _check_size(raw: bytes) -> None:
@@ -135,10 +136,10 @@ class _RequestValidator:
             raise _field_error(path, given, _describe_message(kind))
         fields = {name: field for field in kind.fields for name in (field.json_name, field.name)}
         prefix = f"{path}." if path else ""
-        for name in sorted(given.keys() - fields.keys()):
-            if self._is_write and is_condition_name(name) and not _is_empty(given[name]):
-                raise FieldError(prefix + name[:80], UNSUPPORTED_CONDITION)
-        if self._is_strict and (unknown := given.keys() - fields.keys()):
+        unknown = given.keys() - fields.keys()
+        if self._is_write and (condition := min(filter(is_condition_name, unknown), default="")):
+            raise FieldError(prefix + condition[:80], UNSUPPORTED_CONDITION)
+        if unknown and (self._is_strict or kind.full_name != "gossip.v1.Session"):
             advice = parsing.unknown_name_message(name := min(unknown)[:80], [field.json_name for field in kind.fields])
             raise FieldError(parsing.escape_controls(prefix + name), f"is not a field of {kind.name}: {advice}")
         return {
@@ -175,19 +176,18 @@ class _RequestValidator:
         short = {name.removeprefix(prefix): name for name in names}
         number = parsing.json_integer(given) if isinstance(given, str) and given.isdecimal() else given
         if type(number) in (int, float) and abs(number) < 2**31:
-            if not self._is_strict or any(number == value.number for value in field.enum_type.values):
+            if any(number == value.number for value in field.enum_type.values):
                 return given
             raise _field_error(path, given, f"one of {', '.join(short)}")
         if not isinstance(number, str):
             raise _field_error(path, given, f"one of {', '.join(short)}")
         word = parsing.match_choice(given, [*short, *names])
-        if word is None and self._is_strict:
+        if word is None:
             raise FieldError(path, f"is invalid: {parsing.unknown_name_message(given[:80], short)}")
-        return given if word is None else short.get(word, word)
+        return short.get(word, word)
 
 
 def _is_empty(given: Any) -> bool:
-    """0 is not empty: in Consul, `cas=0` requires the key to be absent."""
     return given is None or given is False or given in ("", [], {})
 
 

@@ -63,11 +63,11 @@ async def test_invalid_json_is_rejected(node: Node, body: bytes, said: str) -> N
     assert said in answer.text
 
 
-async def test_an_unknown_field_is_rejected_with_the_nearest_one_unless_a_generated_client_sends_it(node: Node) -> None:
+async def test_an_unknown_field_is_rejected_with_the_nearest_one(node: Node) -> None:
     path, request = "/gossip.v1.CounterService/Add", {"key": "hits", "amount": 5, "requestID": "a"}
     answer = await call(node, path, request)
     assert (answer.status, "there is no 'requestID'; the nearest is 'requestId'" in answer.text) == (400, True)
-    assert (await call(node, path, request, connect_protocol_version="1")).status == 200
+    assert (await call(node, path, request, connect_protocol_version="1")).status == 400
     assert "expected one of amount" in (await call(node, path, {"key": "hits", "delta": 5})).text
 
 

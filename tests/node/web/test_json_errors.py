@@ -70,12 +70,23 @@ def test_a_full_batch_is_accepted_even_if_its_values_contain_json() -> None:
     assert len(request.entries) == MAX_BATCH
 
 
-async def test_an_unknown_field_is_rejected_unless_a_generated_client_sends_it(node: Node) -> None:
+async def test_an_unknown_field_is_rejected_in_every_form_of_json(node: Node) -> None:
     request = {"key": "a", "value": {"text": "b"}}
     assert "the nearest is 'ttl'" in (await call(node, f"{KV}/Put", request | {"TTL": "5s"})).text
     assert (await call(node, f"{KV}/Put", request | {"é\r\n": 1})).status == 400
+    for wrong in {"ex": 30}, {"ifAbsent": True}, {"overwrite": False}, {"durability": "DISC"}, {"durability": 99}:
+        assert (await call(node, f"{KV}/Put", request | wrong, connect_protocol_version="1")).status == 400
+    assert (await call(node, f"{KV}/List", {"prefx": "b"}, connect_protocol_version="1")).status == 400
+    batch = json.dumps({"entries": [request | {"ex": 30}]}).encode()
+    streamed = await call(node, f"{KV}/PutMany", len(batch).to_bytes(5) + batch, "application/connect+json")
+    assert "entries[0].ex is not a field" in streamed.text
     assert await node.kv.get("a", default=None) is None
-    assert (await call(node, f"{KV}/Put", request | {"comment": "x"}, connect_protocol_version="1")).status == 200
+
+
+async def test_a_generated_client_can_pass_on_the_session_of_a_newer_node(node: Node) -> None:
+    request = {"session": {"clock": "1", "later": [1]}, "puts": [{"key": "a", "value": {"text": "b"}}]}
+    assert (await call(node, f"{KV}/Apply", request)).status == 400
+    assert (await call(node, f"{KV}/Apply", request, connect_protocol_version="1")).status == 200
 
 
 async def test_a_write_that_asks_for_a_condition_is_rejected_and_names_apply(node: Node) -> None:
@@ -96,8 +107,6 @@ async def test_a_write_that_asks_for_a_condition_is_rejected_and_names_apply(nod
     assert "entries[0].cas asks for a condition" in streamed.text
     assert (await node.kv.get("a")).value == "old"
     assert (await call(node, f"{KV}/Get", {"key": "a"}, if_none_match='"7"')).status == 200
-    unset = put | {"conditions": [], "cas": None}
-    assert (await call(node, f"{KV}/Put", unset, connect_protocol_version="1")).status == 200
 
 
 async def test_apply_rejects_an_unknown_field_that_may_be_meant_as_a_condition(node: Node) -> None:

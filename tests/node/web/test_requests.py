@@ -84,8 +84,7 @@ def test_arbitrary_json_is_a_valid_request_or_a_client_error(kind: Descriptor, d
 
 
 @pytest.mark.parametrize("number", [99, "99", -1])
-def test_a_strict_request_rejects_an_unknown_enum_number(number: object) -> None:
+def test_a_request_rejects_an_unknown_enum_number(number: object) -> None:
     raw = json.dumps({"durability": number}).encode()
     with pytest.raises(ValueError, match=r"durability is .*; expected one of .*MEMORY, DISK"):
-        from_json(kv_pb2.KeyValueServicePutRequest, raw, is_strict=True)
-    from_json(kv_pb2.KeyValueServicePutRequest, raw, is_strict=False)
+        from_json(kv_pb2.KeyValueServicePutRequest, raw, is_strict=False)
