@@ -15,6 +15,7 @@ from weakref import WeakKeyDictionary
 
 from gossip_grpc.client.results import Dot, Origin, Session
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, EventRange, join, join_events
+from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 
 SEQUENCE_BLOCK = 8192
 """A node skips more sequences than this after a crash, so its last write before the crash is the last of a block."""
@@ -27,6 +28,12 @@ MAX_EVENT_GAPS = 200
 
 MAX_UNMERGED_TOKENS = 200
 """The most tokens that a log keeps before it merges them."""
+
+MAX_DEMANDS = 16
+"""The most demands whose confirmations are remembered. A wait with a further one covers all events."""
+
+Demand = tuple[int, bool, str, int]
+"""The arguments of a wait that say which members count."""
 
 _sequence = itemgetter(1)
 
@@ -69,6 +76,55 @@ class WriteLog:
         return merged
 
 
+class UnconfirmedEvents:
+    """For each demand, the events that no wait has confirmed yet. Like `WriteLog`, it needs no lock.
+
+    A member that was down, or has joined later, gets every earlier key but no expired event. A wait for all events
+    would thus report the loss of one that an earlier wait has confirmed at another member.
+    """
+
+    def __init__(self) -> None:
+        self._published = WriteLog()
+        self._by_demand: dict[Demand, WriteLog] = {}
+        self._filled: set[Demand] = set()  # their logs have the events from before their first wait
+
+    def add(self, token: Session) -> None:
+        """Add the events of a write."""
+        if token.events:
+            token = Session(events=token.events)
+            self._published.add(token)  # first, so that a log that begins meanwhile gets it from there
+            for log in self._by_demand.copy().values():
+                log.add(token)
+
+    def select(self, request: ClusterServiceWaitForCopiesRequest, token: Session) -> Session:
+        """Return the token for a wait, without the events that one with the same demand has confirmed."""
+        demand = _find_demand(request)
+        if not token.events or (demand not in self._by_demand and len(self._by_demand) >= MAX_DEMANDS):
+            return token
+        log = self._by_demand.setdefault(demand, WriteLog())
+        published = self._published.summarize()
+        if demand not in self._filled:
+            log.add(published)
+            self._filled.add(demand)
+        if len(pending := log.summarize().events) >= MAX_ENTRIES:  # it may have forgotten some
+            return token
+        by_origin: dict[Origin, list[EventRange]] = {one.origin: [] for one in published.events}
+        for one in pending:
+            by_origin.setdefault(one.origin, []).append(one)
+        events = (
+            EventRange(one.origin, max(one.first, other.first), min(one.last, other.last))
+            for one in token.events
+            for other in by_origin.get(one.origin, (one,))
+            if other.first <= one.last and one.first <= other.last
+        )
+        return Session(token.clock, token.dots, token.complete, join_events(events, MAX_EVENT_GAPS))
+
+    def on_confirmed(self, request: ClusterServiceWaitForCopiesRequest) -> None:
+        """Record a wait that has succeeded."""
+        if request.session.events and (log := self._by_demand.get(_find_demand(request))):
+            log.summarize(without=",".join(map(str, Session.from_message(request.session).events)))
+
+
 class OwnWrites:
     """The writes of one client, and separately those of each thread or task that uses it.
 
@@ -76,6 +132,7 @@ class OwnWrites:
     """
 
     def __init__(self) -> None:
+        self.unconfirmed = UnconfirmedEvents()
         self._all = WriteLog()
         self._by_caller: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
 
@@ -86,6 +143,7 @@ class OwnWrites:
 
     def on_write(self, token: Session) -> None:
         """Like `add`, but also an empty token drops the writes that were reported as lost."""
+        self.unconfirmed.add(token)
         self._all.add(token)
         self._find_callers_log().add(token)
         if report := _last_report.get():  # `gather` and `wait_for` repeat a caller's writes in new tasks
@@ -113,6 +171,10 @@ class OwnWrites:
         loop = asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
         caller = (loop and asyncio.current_task(loop)) or threading.current_thread()
         return self._by_caller.get(caller) or self._by_caller.setdefault(caller, WriteLog())
+
+
+def _find_demand(request: ClusterServiceWaitForCopiesRequest) -> Demand:
+    return request.nodes or 1, request.other_site, request.zone, request.durability
 
 
 def _merge_tokens(tokens: Iterable[Session]) -> Session:

@@ -122,7 +122,7 @@ class SessionState:
         """Give a wait for copies its token, unless the caller has. Returns whether the request has one now."""
         if not request.HasField("session"):
             token = self.own_writes.build_token(self.session if self.is_enabled else Session())
-            if raw := token.to_bytes():
+            if raw := self.own_writes.unconfirmed.select(request, token).to_bytes():
                 request.session.MergeFromString(raw)
                 request.all_writes = not self.is_enabled
         return request.HasField("session")

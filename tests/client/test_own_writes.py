@@ -4,8 +4,9 @@ import asyncio
 from concurrent.futures import ThreadPoolExecutor
 
 from gossip_grpc.client import Dot, Origin, Session
-from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites
+from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites
 from gossip_grpc.common.session_tokens import EventRange
+from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 
 NODE = Origin("a", 1)
 
@@ -80,6 +81,36 @@ def test_events_stay_exact_up_to_a_limit_and_then_keep_their_widest_gaps():
     events = list_events(own)
     assert (len(events), events[0]) == (MAX_EVENT_GAPS + 1, (1, 5))
     assert all(any(first <= one <= last for first, last in events) for one in range(1000, 3000, 2))
+
+
+def start_wait(own, **demand):
+    request = ClusterServiceWaitForCopiesRequest(**demand)
+    request.session.MergeFromString(own.unconfirmed.select(request, own.build_token(Session())).to_bytes())
+    return request
+
+
+def list_awaited(own, **demand):
+    return [(one.first, one.last) for one in start_wait(own, **demand).session.events]
+
+
+def test_a_wait_confirms_only_the_events_that_it_has_sent_and_only_for_its_demand():
+    own = OwnWrites()
+    publish(own, (1, 2), (6, 9))
+    wait = start_wait(own)
+    publish(own, (3, 5), (10, 10))  # the first was in flight in another thread
+    assert list_awaited(own) == [(1, 10)]
+    own.unconfirmed.on_confirmed(wait)
+    assert list_awaited(own) == list_awaited(own, nodes=1) == [(3, 5), (10, 10)]
+    for demand in ({"nodes": 2}, {"other_site": True}, {"zone": "office"}, {"durability": 2}):
+        assert list_awaited(own, **demand) == [(1, 10)]
+
+
+def test_the_confirmations_of_too_many_demands_are_not_remembered():
+    own = OwnWrites()
+    publish(own, (1, 2))
+    for nodes in range(1, MAX_DEMANDS + 2):
+        own.unconfirmed.on_confirmed(start_wait(own, nodes=nodes))
+    assert (list_awaited(own, nodes=MAX_DEMANDS), list_awaited(own, nodes=MAX_DEMANDS + 1)) == ([], [(1, 2)])
 
 
 def test_a_loss_of_events_releases_only_those_and_a_lost_write_also_the_events_before_it():

@@ -153,6 +153,8 @@ class BaseDispatcher(ABC):
                 self._session.add_token(token, call.overwritten_key)
                 if is_provable_write(call.message):
                     self._session.own_writes.add(token)
+        elif type(call.request) is _WaitRequest:
+            self._session.own_writes.unconfirmed.on_confirmed(call.request)
         return result
 
     def _read_health(self, target: Target, step: NextStep, response: Any, trailers: Any) -> Failure | None:

@@ -154,8 +154,9 @@ class BlockingNode(Cluster):
                 result: T = node.read_in_this_thread(call)
                 if result is not _CONFLICT:
                     return result
+        call = self._own_events.attach(call)
         try:
-            result = self._run_in_loop(node.prepare_call(self._own_events.attach(call)), timeout=call.timeout)
+            result = self._run_in_loop(node.prepare_call(call), timeout=call.timeout)
         except SessionLostError as error:
             self._own_events.on_loss(call, error)
             raise

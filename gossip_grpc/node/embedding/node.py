@@ -164,8 +164,9 @@ class Node(BareNode, AsyncCluster):
 
     async def run(self, call: ClientCall[T], /) -> T:
         """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""
+        call = self._own_events.attach(call)
         try:
-            result = await self._execute(self._own_events.attach(call))
+            result = await self._execute(call)
         except SessionLostError as error:
             self._own_events.on_loss(call, error)
             raise

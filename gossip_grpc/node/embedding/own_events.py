@@ -32,14 +32,17 @@ class OwnEvents:
         if type(call.request) is not ClusterServiceWaitForCopiesRequest or call.request.HasField("session"):
             return call
         request = deepcopy(call.request)
-        request.session.MergeFromString(self._writes.build_token(Session()).to_bytes())
+        token = self._writes.unconfirmed.select(request, self._writes.build_token(Session()))
+        request.session.MergeFromString(token.to_bytes())
         request.all_writes = True
         return replace(call, request=request)
 
     def on_result(self, call: ClientCall[Any], result: Any) -> None:
-        """Record an event. Any write releases the events that were reported as lost."""
+        """Record the success of a call from `attach`. Any write releases the events that were reported as lost."""
         if type(call.request) is EventServicePublishRequest:
             self._writes.add(result)
+        elif type(call.request) is ClusterServiceWaitForCopiesRequest:
+            self._writes.unconfirmed.on_confirmed(call.request)
         elif self._has_reported_loss and is_provable_write(call.message):
             self._writes.on_write(Session())
 

@@ -46,10 +46,10 @@ class Pair:
 
     @asynccontextmanager
     async def outage_of_b(self):
-        """Keep `b` down until the events at `a` have expired."""
+        """Keep `b` down until the events at the other nodes have expired."""
         await self.nodes["b"].stop()
         yield
-        await until(lambda: not len(self.nodes["a"].engine.store.events))
+        await until(lambda: not any(len(node.engine.store.events) for name, node in self.nodes.items() if name != "b"))
         await self.start("b")
         await self.agree()
 
@@ -131,6 +131,19 @@ async def test_delivered_events_stay_confirmed_after_they_expire_and_all_members
         await pair.agree()
         await pair.restart(name)
     assert await list_copies(client) == ["b"]
+
+
+@pytest.mark.parametrize("kind", ["client", "embedded"])
+async def test_a_confirmed_event_is_not_lost_when_its_member_is_down_unless_a_wait_demands_more(pair, client, kind):
+    caller = pair.nodes["a"] if kind == "embedded" else client
+    await pair.start("c")
+    await pair.agree()
+    async with pair.outage_of_b():
+        await caller.event.publish("orders", "1")
+        assert await list_copies(caller) == ["c"]
+    await assert_lost(caller, nodes=2)
+    await pair.nodes["c"].stop()
+    assert await list_copies(caller) == ["b"]
 
 
 async def test_a_disk_that_the_last_release_has_used_vouches_for_all_that_it_covers(pair, client):
