@@ -19,6 +19,7 @@ import (
 const (
 	sequenceBlock = 8192 // a node skips more sequences than this after a crash
 	maxBlocks     = 500
+	maxEvents     = 1000 // a node does not confirm a list of this length, so dropping from it hides no loss
 )
 
 var errNoReceipt = status.Error(codes.InvalidArgument,
@@ -158,7 +159,7 @@ func (w *writeSummary) addEvents(events *gossipv1.EventRange) {
 		return known.Origin.GetNodeId() == span.Origin.GetNodeId() && known.Origin.GetGeneration() == span.Origin.GetGeneration()
 	})
 	if index < 0 {
-		w.events = append(w.events[max(len(w.events)+1-maxBlocks, 0):], span)
+		w.events = append(w.events[max(len(w.events)+1-maxEvents, 0):], span)
 		return
 	}
 	span.First, span.Last = min(span.First, w.events[index].First), max(span.Last, w.events[index].Last)

@@ -21,3 +21,17 @@ func TestAReceiptSpansTheEventsOfEachOrigin(t *testing.T) {
 		t.Fatalf("the receipt has the events %v", events)
 	}
 }
+
+func TestAReceiptDropsEventsOnlyFromAFullList(t *testing.T) {
+	var sessions []*gossipv1.Session
+	for generation := range uint64(1001) {
+		origin := &gossipv1.Origin{NodeId: "a", Generation: generation + 1}
+		sessions = append(sessions, &gossipv1.Session{
+			Dots:   []*gossipv1.Dot{{Origin: origin, Sequence: 1}},
+			Events: []*gossipv1.EventRange{{Origin: origin, First: 1, Last: 1}},
+		})
+	}
+	if count := len(MergeReceipts(sessions...).GetEvents()); count != 1000 {
+		t.Fatalf("the receipt has %d ranges", count)
+	}
+}

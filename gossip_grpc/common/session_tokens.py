@@ -92,11 +92,13 @@ def join(dots: Iterable[W], complete: Iterable[W], exact: int = MAX_EXACT_DOTS) 
 def join_events(ranges: Iterable[EventRange], exact: int = MAX_EXACT_DOTS) -> tuple[EventRange, ...]:
     """Return few ranges that include all of these. They leave out the `exact` widest gaps between them, at most.
 
-    Beyond `MAX_ENTRIES` ranges, those of the origins that were seen first are dropped.
+    Beyond `MAX_ENTRIES` origins, those that have been idle longest are dropped. The result is *full* only with that
+    many origins, and a wait for copies does not confirm a full list.
     """
     by_origin: dict[Hashable, list[EventRange]] = {}
     for one in ranges:
-        by_origin.setdefault(one.origin, []).append(one)
+        by_origin[one.origin] = parts = by_origin.pop(one.origin, [])
+        parts.append(one)
     joined: list[EventRange] = []
     gaps: list[tuple[int, int]] = []  # each with its width, and the index of the range after it
     for origin, parts in by_origin.items():
@@ -109,7 +111,7 @@ def join_events(ranges: Iterable[EventRange], exact: int = MAX_EXACT_DOTS) -> tu
                 begin = first
             end = max(end, last)
         joined.append(EventRange(origin, begin, end))
-    narrowest = sorted(gaps, reverse=True)[exact:]
+    narrowest = sorted(gaps, reverse=True)[max(min(exact, MAX_ENTRIES - 1 - len(by_origin)), 0) :]
     for index in sorted((index for _, index in narrowest), reverse=True):
         last = joined.pop(index).last
         joined[index - 1] = joined[index - 1]._replace(last=last)

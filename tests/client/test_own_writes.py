@@ -5,7 +5,7 @@ from concurrent.futures import ThreadPoolExecutor
 
 from gossip_grpc.client import Dot, Origin, Session
 from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites
-from gossip_grpc.common.session_tokens import EventRange
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 
 NODE = Origin("a", 1)
@@ -111,6 +111,31 @@ def test_the_confirmations_of_too_many_demands_are_not_remembered():
     for nodes in range(1, MAX_DEMANDS + 2):
         own.unconfirmed.on_confirmed(start_wait(own, nodes=nodes))
     assert (list_awaited(own, nodes=MAX_DEMANDS), list_awaited(own, nodes=MAX_DEMANDS + 1)) == ([], [(1, 2)])
+
+
+def publish_at_new_origins(own, runs):
+    for origin in (Origin("worker", run) for run in runs):
+        own.add(Session(1, (Dot(origin, 1),), (), (EventRange(origin, 1, 1),)))
+
+
+def test_a_wait_has_every_unconfirmed_event_or_a_full_list():
+    own = OwnWrites()
+    publish(own, *((one, one) for one in range(1, 300, 2)))
+    publish_at_new_origins(own, range(1, MAX_ENTRIES - 1))
+    awaited = list_awaited(own)
+    assert (len(awaited), awaited[0]) == (MAX_ENTRIES - 1, (1, 299))
+    publish_at_new_origins(own, range(MAX_ENTRIES, MAX_ENTRIES + 5))
+    assert len(list_awaited(own)) == MAX_ENTRIES
+
+
+def test_confirmed_events_neither_fill_the_list_nor_displace_those_of_the_first_origin():
+    own = OwnWrites()
+    publish(own, (1, 1))
+    publish_at_new_origins(own, range(1, MAX_ENTRIES - 1))
+    own.unconfirmed.on_confirmed(start_wait(own))
+    publish(own, (2, 2))
+    publish_at_new_origins(own, range(MAX_ENTRIES, MAX_ENTRIES + 3))
+    assert list_awaited(own) == [(2, 2), (1, 1), (1, 1), (1, 1)]
 
 
 def test_a_loss_of_events_releases_only_those_and_a_lost_write_also_the_events_before_it():

@@ -2,8 +2,14 @@
 
 import pytest
 
-from gossip_grpc.common.session_tokens import EventRange
-from gossip_grpc.core.copies.waits import CopyWait, Durability, WantedCopies, find_event_objection
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange
+from gossip_grpc.core.copies.waits import (
+    CopyWait,
+    Durability,
+    WantedCopies,
+    check_events_complete,
+    find_event_objection,
+)
 from gossip_grpc.core.crdt import received_events
 from gossip_grpc.core.crdt.received_events import ReceivedEvents, range_of
 from gossip_grpc.core.model.records import Origin
@@ -99,3 +105,11 @@ def test_a_client_learns_the_fate_of_its_event(fault, outcome):
         120,
     )
     assert world.copies.outcomes == {("wait", outcome): 1}
+
+
+def test_only_a_full_list_of_events_may_be_incomplete():
+    events = tuple(EventRange(Origin("a", run), 1, 1) for run in range(MAX_ENTRIES))
+    check_events_complete(Session(events=events[1:]))
+    with pytest.raises(LostError) as caught:
+        check_events_complete(Session(events=events))
+    assert caught.value.metadata["lost"].startswith("a/0:events:1-1,")

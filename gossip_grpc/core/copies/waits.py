@@ -303,6 +303,16 @@ def list_all_writes(engine: Engine, now: float) -> Session:
     )
 
 
+def check_events_complete(writes: Session) -> None:
+    """Raise LostError if a session's list of events is full, because its client may have dropped further ones."""
+    if len(writes.events) >= MAX_ENTRIES:
+        raise LostError(
+            f"the session has events from {MAX_ENTRIES:,} runs of nodes, so it may have forgotten earlier ones, which "
+            "no wait can prove. Publish them again, and wait more often",
+            metadata={"lost": ",".join(map(str, writes.events[:MAX_NAMED_COPIES])), "lost_count": str(MAX_ENTRIES)},
+        )
+
+
 def list_lost_prefixes(writes: Session, coverage: Coverage) -> list[str]:
     """Return the lost ends of a session's version vector, as `node/generation:first-last`.
 

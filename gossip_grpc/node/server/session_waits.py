@@ -12,7 +12,7 @@ from functools import partial
 from typing import Any
 
 from gossip_grpc.common.arguments import MAX_WAIT_SECONDS
-from gossip_grpc.core.copies.waits import list_lost_prefixes
+from gossip_grpc.core.copies.waits import check_events_complete, list_lost_prefixes
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.core.model.records import Origin
@@ -122,6 +122,7 @@ class SessionWaits:
 
     async def wait_for_proof(self, session: Session, max_wait: float) -> None:
         """Like `wait`, but a crash must not have taken the last writes of a version vector entry either."""
+        check_events_complete(session)
         try:
             await self.wait(session, max_wait)
             lost = []

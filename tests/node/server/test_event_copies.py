@@ -9,7 +9,8 @@ from dataclasses import replace
 import pytest
 
 from gossip_grpc import AsyncClient, BlockingNode, DeadlineError, InvalidArgumentError, Node, SessionLostError
-from gossip_grpc.client import Session, own_writes
+from gossip_grpc.client import Origin, Session, own_writes
+from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange
 from gossip_grpc.core.node import leaving
 from gossip_grpc.node.storage import backups
 from tests.support.nodes import agree, config, until, wait_until
@@ -165,6 +166,13 @@ async def test_a_member_does_not_inherit_what_the_source_of_its_backup_has_recei
     backup.unlink()
     await pair.restart("b")
     await assert_lost(client)
+
+
+async def test_a_session_that_may_have_forgotten_events_is_not_confirmed(client):
+    token = await client.event.publish("orders", "1")
+    others = (Session(events=(EventRange(Origin("worker", run), 1, 1),)) for run in range(1, MAX_ENTRIES + 1))
+    with pytest.raises(SessionLostError, match="may have forgotten earlier ones"):
+        await list_copies(client, session=token.merge(*others))
 
 
 async def test_a_malformed_range_is_rejected(client):

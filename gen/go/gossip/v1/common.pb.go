@@ -546,7 +546,8 @@ type Session struct {
 	Dots []*Dot `protobuf:"bytes,2,rep,name=dots,proto3" json:"dots,omitempty"`
 	// All writes of an origin up to a sequence. At most 1,000.
 	Complete []*Dot `protobuf:"bytes,3,rep,name=complete,proto3" json:"complete,omitempty"`
-	// The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000.
+	// The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000. Drop
+	// ranges only to stay at that number: WaitForCopies reports a full list as lost, because it may be incomplete.
 	Events        []*EventRange `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

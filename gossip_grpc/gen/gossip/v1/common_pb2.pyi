@@ -327,7 +327,9 @@ class Session(google.protobuf.message.Message):
 
     @property
     def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___EventRange]:
-        """The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000."""
+        """The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000. Drop
+        ranges only to stay at that number: WaitForCopies reports a full list as lost, because it may be incomplete.
+        """
 
     def __init__(
         self,

@@ -15,6 +15,8 @@ final class WriteLog {
   // A node skips more sequences than this after a crash. The last write before the gap must be named by itself.
   private static final long BLOCK_SEQUENCES = 8192;
   private static final int MAX_BLOCKS = 500;
+  // A node does not confirm a list of this length, so dropping from it hides no loss.
+  private static final int MAX_EVENTS = 1000;
 
   private record Block(Origin origin, long number) {}
 
@@ -39,7 +41,7 @@ final class WriteLog {
       lastWrites.remove(lastWrites.keySet().iterator().next());
     }
     session.getEventsList().forEach(range -> events.merge(range.getOrigin(), range, WriteLog::span));
-    while (events.size() > MAX_BLOCKS) {
+    while (events.size() > MAX_EVENTS) {
       events.remove(events.keySet().iterator().next());
     }
   }
