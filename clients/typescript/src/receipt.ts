@@ -6,6 +6,8 @@ import { nameOrigin, Sequences } from "./sequences.js";
 /** A node skips more sequences than this after a crash. Its last write before the crash thus keeps a dot of its own. */
 const BLOCK_SIZE = 8192n;
 const MAX_DOTS = 500;
+/** A node does not confirm a list of this length, so dropping from it hides no loss. */
+const MAX_EVENTS = 1000;
 
 /**
  * Collects the writes that get it as their option `receipt`. With the same option, a call sees those writes at any node, and
@@ -41,7 +43,7 @@ export class Receipt {
       this.#events.set(nameOrigin(range), span);
     }
     for (const origin of this.#events.keys()) {
-      if (this.#events.size <= MAX_DOTS) break;
+      if (this.#events.size <= MAX_EVENTS) break;
       this.#events.delete(origin);
     }
     return this;

@@ -167,6 +167,15 @@ test("a receipt spans its events", async () => {
   assert.deepEqual(receipt.add(first.session).session.events, [{ ...first.session.events[0], last }]);
 });
 
+test("a receipt drops events only from a full list", () => {
+  const receipt = new Receipt();
+  for (let generation = 1n; generation <= 1001n; generation++) {
+    const events = [{ origin: { nodeId: "a", generation }, first: 1n, last: 1n }];
+    receipt.add({ clock: 0n, dots: [], complete: [], events });
+  }
+  assert.equal(receipt.session.events.length, 1000);
+});
+
 test("a missing argument selects nothing, and a misplaced TTL is not dropped", async () => {
   for (const missing of [undefined, null]) {
     for (const method of ["list", "browse", "watch", "mirror", "watchService"])
