@@ -122,6 +122,24 @@ def test_a_daemon_that_the_command_has_started_keeps_running(nodes):
     assert run(nodes[0], "lock", "job", "--", "sh", "-c", f"{daemon} & sleep 3")[:2] == (0, "alive\n")
 
 
+def test_background_processes_of_a_successful_command_finish_under_the_lock(nodes):
+    inner = f"{sys.executable} -m gossip_grpc locks --output json --address {nodes[0].client_address}"
+    code, output, _ = run(nodes[0], "lock", "job", "--", "sh", "-c", f"(sleep 1; {inner}) &")
+    assert (code, '"job"' in output, nodes[0].get_lock("job")) == (0, True, None)
+
+
+def test_background_processes_of_a_failed_command_are_killed(nodes):
+    assert run(nodes[0], "lock", "job", "--", "sh", "-c", "(sleep 10; echo survived) & exit 3")[:2] == (3, "")
+
+
+def test_a_long_wait_for_background_processes_is_reported_and_a_signal_ends_it_as_a_failure(nodes):
+    with start(nodes[0], "lock", "job", "--", "sh", "-c", "(sleep 30; echo survived) &") as process:
+        assert "background processes" in process.stderr.readline()
+        process.terminate()
+        assert (process.communicate(timeout=DEADLINE)[0], process.returncode) == ("", 128 + signal.SIGTERM)
+    assert nodes[0].get_lock("job") is None
+
+
 class Terminal:
     """An interactive shell, with job control."""
 

@@ -47,6 +47,8 @@ class GuardedCommand:
         self._received: list[int] = []
         self._groups: set[int] = set()
         self._next_scan = 0.0
+        self._background: list[int] = []  # the processes that have outlived the command
+        self._is_interrupted = False
         for number in (signal.SIGINT, signal.SIGTERM):
             signal.signal(number, lambda number, _: self._received.append(number))
         if sys.platform == "win32":
@@ -66,17 +68,39 @@ class GuardedCommand:
                 self._terminal = os.open("/dev/tty", os.O_RDWR)
         self._find_groups()
 
+    def poll(self) -> int | None:
+        """Return the exit code once the work is over.
+
+        A command can succeed while its background processes are still writing, as with `tee >(gzip)`. Killing those
+        would lose their output, so they count as its work unless it has failed or was asked to stop.
+        """
+        if (code := self.process.poll()) != 0 or self._is_interrupted:
+            return code
+        if not any(map(self._is_in_groups, self._background)):
+            self._find_groups()
+        if not self._background:
+            return 0
+        return -self._received[0] if self._received else None
+
     def wait(self, seconds: float) -> None:
         """Wait briefly for the command's exit. Call this in a loop, so that it gets signals and the terminal."""
+        if self.process.poll() is None:
+            self._wait_for_process(seconds)
+        else:
+            self._take_terminal_back()
+            time.sleep(seconds)
+        if time.monotonic() >= self._next_scan:
+            self._find_groups()
+
+    def _wait_for_process(self, seconds: float) -> None:
         with suppress(subprocess.TimeoutExpired):
             self.process.wait(seconds)
         while self._received:
+            self._is_interrupted = True
             if self._received.pop(0) == signal.SIGINT:
                 self._signal_all(signal.SIGINT)  # as a terminal does
             else:
                 children.forward_signal(self.process, signal.SIGTERM)
-        if time.monotonic() >= self._next_scan:
-            self._find_groups()
         with suppress(OSError):  # the terminal has hung up, or the guard was killed
             self._share_terminal()
 
@@ -89,6 +113,12 @@ class GuardedCommand:
                 self._needs_terminal = False
                 os.tcsetpgrp(self._terminal, self._guard.pid)
                 os.killpg(self._guard.pid, signal.SIGCONT)
+
+    def _take_terminal_back(self) -> None:
+        if sys.platform != "win32" and self._terminal is not None:
+            with suppress(OSError):
+                if os.tcgetpgrp(self._terminal) in (self._guard.pid, self.process.pid, *self._groups):
+                    os.tcsetpgrp(self._terminal, os.getpgrp())
 
     def terminate(self) -> None:
         """Ask all of the command's processes to stop."""
@@ -103,10 +133,8 @@ class GuardedCommand:
             children.kill_group(self.process)
         else:
             self._signal_all(signal.SIGKILL)
+            self._take_terminal_back()
             if self._terminal is not None:
-                with suppress(OSError):
-                    if os.tcgetpgrp(self._terminal) in (self._guard.pid, self.process.pid, *self._groups):
-                        os.tcsetpgrp(self._terminal, os.getpgrp())
                 os.close(self._terminal)
         self.process.wait()
         self._guard.communicate()
@@ -136,26 +164,45 @@ class GuardedCommand:
                 with suppress(OSError):
                     if os.getsid(pid) == os.getsid(0):
                         groups.add(os.getpgid(pid))
+        else:
+            self._background = [pid for pid in _read_parents() if pid != self._guard.pid and self._is_in_groups(pid)]
         groups -= {self._guard.pid, os.getpgrp()}
         if groups != self._groups and self._guard.stdin is not None:
             self._groups = groups
             with suppress(BrokenPipeError):  # the command has killed its own group
                 self._guard.stdin.write(" ".join(f"-{group}" for group in groups).encode() + b"\n")
 
+    def _is_in_groups(self, pid: int) -> bool:
+        if sys.platform != "win32":
+            with suppress(OSError):
+                return os.getpgid(pid) in (self._guard.pid, *self._groups)
+        return False
+
 
 def _list_family(ancestor: int) -> list[int]:
     """Return a process and its descendants."""
     by_parent = defaultdict(list)
-    if sys.platform == "linux":
-        for path in Path("/proc").glob("[0-9]*"):
-            with suppress(OSError, IndexError):
-                by_parent[int((path / "stat").read_bytes().rpartition(b")")[2].split()[1])].append(int(path.name))
-    else:
-        import psutil
-
-        for process in psutil.process_iter(["ppid"]):
-            by_parent[process.info["ppid"]].append(process.pid)
+    for pid, parent in _read_parents().items():
+        by_parent[parent].append(pid)
     family = [ancestor]
     for pid in family:
         family += by_parent.pop(pid, [])
     return family
+
+
+def _read_parents() -> dict[int, int]:
+    """Return the parent of each process. Zombies are left out, because a container may never reap them."""
+    parents = {}
+    if sys.platform == "linux":
+        for path in Path("/proc").glob("[0-9]*"):
+            with suppress(OSError, ValueError):
+                state, parent, *_ = (path / "stat").read_bytes().rpartition(b")")[2].split()
+                if state != b"Z":
+                    parents[int(path.name)] = int(parent)
+    else:
+        import psutil
+
+        for process in psutil.process_iter(["ppid", "status"]):
+            if process.info["status"] != psutil.STATUS_ZOMBIE:
+                parents[process.pid] = process.info["ppid"]
+    return parents
