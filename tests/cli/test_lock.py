@@ -140,6 +140,25 @@ def test_a_long_wait_for_background_processes_is_reported_and_a_signal_ends_it_a
     assert nodes[0].get_lock("job") is None
 
 
+def run_in_bash(node, arguments):
+    line = f"{sys.executable} -m gossip_grpc lock job --address {node.client_address} {arguments}"
+    return subprocess.run(["bash", "-c", line], capture_output=True, text=True, timeout=DEADLINE, check=False).stdout
+
+
+def test_the_command_inherits_open_files(nodes):
+    assert run_in_bash(nodes[0], "-- cat <(echo input)") == "input\n"
+
+
+def test_background_processes_survive_a_warning_that_cannot_be_written(nodes):
+    assert run_in_bash(nodes[0], "-- sh -c '(sleep 5; echo finished) &' 2</dev/null") == "finished\n"
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="only Linux finds such a group")
+def test_a_group_that_begins_just_before_the_command_exits_finishes_under_the_lock(nodes):
+    script = "sleep 0.1; set -m; (sleep 2; echo finished) &"
+    assert run_in_bash(nodes[0], f"-- bash -c '{script}'; echo released") == "finished\nreleased\n"
+
+
 class Terminal:
     """An interactive shell, with job control."""
 

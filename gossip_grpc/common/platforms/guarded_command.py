@@ -39,9 +39,11 @@ class GuardedCommand:
     """A running command in its own process group. On Windows it has no guard, and outlives a killed parent.
 
     It takes over this process's signals, and ignores Ctrl-Z, because a suspended process could not stop the command.
+    `mark` is an entry of the environment that only the command's processes have. On Linux it identifies their orphans.
     """
 
-    def __init__(self, command: Sequence[str]) -> None:
+    def __init__(self, command: Sequence[str], mark: str = "") -> None:
+        self._mark = mark.encode()
         self._terminal: int | None = None
         self._needs_terminal = False
         self._received: list[int] = []
@@ -58,7 +60,7 @@ class GuardedCommand:
             guard = (_SHELL, "-c", _GUARD) if Path(_SHELL).exists() else (sys.executable, "-ISc", _PYTHON_GUARD)
             self._guard = subprocess.Popen(guard, stdin=subprocess.PIPE, bufsize=0, process_group=0)
             try:
-                self.process = subprocess.Popen(command, process_group=self._guard.pid)
+                self.process = subprocess.Popen(command, process_group=self._guard.pid, close_fds=False)
             except OSError:
                 self._guard.communicate()
                 raise
@@ -158,19 +160,25 @@ class GuardedCommand:
             with suppress(OSError):
                 os.killpg(group, 0)
                 groups.add(group)
-        if self.process.poll() is None:
+        if is_running := self.process.poll() is None:
             groups.add(self.process.pid)  # it may be about to begin one
-            for pid in _list_family(self.process.pid):
-                with suppress(OSError):
-                    if os.getsid(pid) == os.getsid(0):
-                        groups.add(os.getpgid(pid))
-        else:
-            self._background = [pid for pid in _read_parents() if pid != self._guard.pid and self._is_in_groups(pid)]
-        groups -= {self._guard.pid, os.getpgrp()}
+        parents, known = _read_parents(), {self._guard.pid, os.getpgrp()}
+        family = set(_list_family(self.process.pid, parents) if is_running else ())
+        for pid in parents:
+            with suppress(OSError):
+                is_new = os.getsid(pid) == os.getsid(0) and (group := os.getpgid(pid)) not in known
+                if is_new and (pid in family or self._has_mark(pid)):
+                    groups.add(group)
+        groups -= known
         if groups != self._groups and self._guard.stdin is not None:
             self._groups = groups
             with suppress(BrokenPipeError):  # the command has killed its own group
                 self._guard.stdin.write(" ".join(f"-{group}" for group in groups).encode() + b"\n")
+        if not is_running:
+            self._background = [pid for pid in parents if pid != self._guard.pid and self._is_in_groups(pid)]
+
+    def _has_mark(self, pid: int) -> bool:
+        return bool(self._mark) and self._mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
 
     def _is_in_groups(self, pid: int) -> bool:
         if sys.platform != "win32":
@@ -179,10 +187,10 @@ class GuardedCommand:
         return False
 
 
-def _list_family(ancestor: int) -> list[int]:
+def _list_family(ancestor: int, parents: dict[int, int]) -> list[int]:
     """Return a process and its descendants."""
     by_parent = defaultdict(list)
-    for pid, parent in _read_parents().items():
+    for pid, parent in parents.items():
         by_parent[parent].append(pid)
     family = [ancestor]
     for pid in family:
