@@ -1,11 +1,13 @@
 """Finds out until when a chain leads to a trusted CA. This module does no IO.
 
 TLS libraries answer that only during a handshake, and `cryptography.x509.verification` rejects chains that they accept,
-such as those with an Ed25519 CA. So this module follows the signatures, and leaves all other rules to the handshake.
+such as those with an Ed25519 CA. So this module follows the signatures, and leaves the other rules to the handshake,
+except for the name constraints on a caller's identity.
 """
 
 from __future__ import annotations
 
+import re
 from collections.abc import Sequence
 from contextlib import suppress
 from functools import lru_cache
@@ -26,7 +28,8 @@ from gossip_grpc.process.security.client_certificates import (
 
 MAX_CHAIN_LENGTH = 16
 
-_CLIENT_KINDS = frozenset({"DNSName", "UniformResourceIdentifier"})
+_CLIENT_KINDS = x509.DNSName, x509.UniformResourceIdentifier
+_URI_HOST = re.compile(r"[^:]*://(?:[^/?#]*@)?([^:/?#]*)")
 
 
 @lru_cache(maxsize=10_000)
@@ -77,30 +80,56 @@ def list_signers(issued: x509.Certificate, candidates: Sequence[x509.Certificate
 
 
 @lru_cache(maxsize=10_000)
-def list_permitted_kinds(authorities: bytes, leaf: bytes, *issuers: bytes) -> frozenset[str] | None:
-    """Return the kinds of names for which all constrained CAs of a caller have a permitted subtree; None without one.
-
-    TLS libraries check only those kinds. So a CA that is limited to `team.example` could issue any URI. A CA that only
-    excludes DNS names or URIs permits both kinds, but no common name, which could spell an excluded name.
-    """
+def list_constraints(authorities: bytes, leaf: bytes, *issuers: bytes) -> tuple[x509.NameConstraints, ...]:
+    """Return the name constraints of a caller's CAs that limit its identity."""
     sent = _parse_certificates(b"\n".join(issuers))[:MAX_CHAIN_LENGTH]
-    chain = [*_parse_certificates(leaf), *sent]
-    kinds = [
-        permitted
-        for each in (*sent, *_parse_authorities(authorities))
-        if (permitted := _read_permitted_kinds(each)) and any(_has_signed(each, one) for one in chain)
-    ]
-    return frozenset.intersection(*kinds) if kinds else None
+    chain, trusted = [*_parse_certificates(leaf), *sent], _parse_authorities(authorities)
+    return tuple(
+        constraints
+        for each in (*sent, *trusted)
+        if (constraints := _read_constraints(each))
+        and any(_has_signed(issuer, one) for issuer in _list_family(each, trusted) for one in chain)
+    )
 
 
-def _read_permitted_kinds(certificate: x509.Certificate) -> frozenset[str]:
+def permits_name(constraints: x509.NameConstraints, name: str) -> bool:
+    """Whether a CA may issue a DNS name, or a URI, which has a colon.
+
+    TLS libraries check a name only against subtrees of its own kind, so a CA that is limited to `team.example` could
+    issue any URI. OpenSSL also stops at the first CA that the file lists, and misses the constraints above it.
+    """
+    kind = x509.UniformResourceIdentifier if ":" in name else x509.DNSName
+    host = (name if kind is x509.DNSName else found[1] if (found := _URI_HOST.match(name)) else "").lower()
+
+    def is_within(subtrees: Sequence[x509.GeneralName] | None) -> bool:
+        return any(
+            not (domain := each.value.lower())
+            or (host.endswith(domain) if domain.startswith(".") else host == domain)
+            or (kind is x509.DNSName and host.endswith(f".{domain}"))
+            for each in subtrees or ()
+            if isinstance(each, kind)
+        )
+
+    permitted = constraints.permitted_subtrees
+    return (not permitted or is_within(permitted)) and not is_within(constraints.excluded_subtrees)
+
+
+def _list_family(ancestor: x509.Certificate, trusted: Sequence[x509.Certificate]) -> list[x509.Certificate]:
+    """Return a CA and its descendants in the CA file, which a caller can omit from its chain."""
+    family = [ancestor]
+    if ancestor in trusted:
+        cas = [each for each in trusted if _is_ca(each) is not False]
+        for issuer in family:
+            family.extend([each for each in cas if each not in family and _has_signed(issuer, each)])
+    return family
+
+
+def _read_constraints(certificate: x509.Certificate) -> x509.NameConstraints | None:
     with suppress(*UNREADABLE):
-        constraints = read_extensions(certificate)[x509.NameConstraints]
-        if constraints.permitted_subtrees:
-            return frozenset(type(each).__name__ for each in constraints.permitted_subtrees)
-        if any(type(each).__name__ in _CLIENT_KINDS for each in constraints.excluded_subtrees or ()):
-            return _CLIENT_KINDS
-    return frozenset()
+        found: x509.NameConstraints = read_extensions(certificate)[x509.NameConstraints]
+        if found.permitted_subtrees or any(isinstance(each, _CLIENT_KINDS) for each in found.excluded_subtrees or ()):
+            return found
+    return None
 
 
 def list_issuer_names(authorities: bytes) -> list[str]:

@@ -204,15 +204,15 @@ class TrustCheck:
         """Return a caller's alternative names, or else its common name, as far as its CAs may issue them."""
         identity = caller.auth_context()
         dns_names, uris = identity.get(_DNS, ()), identity.get("peer_uri", ())
-        found = () if dns_names or uris else identity.get("x509_common_name", ())
-        # An access file tells the kinds apart by the colon, and a CA's rules for one kind do not apply to the other.
-        dns_names, uris = [each for each in dns_names if b":" not in each], [each for each in uris if b":" in each]
-        found = found or [*dns_names, *uris]
+        limits: tuple[Any, ...] = ()
         if self._watched is not None and (chain := read_chain(identity)):
-            kinds = _load_chains().list_permitted_kinds(self._watched.current.authorities, *chain)
-            if kinds is not None:
-                found = dns_names * ("DNSName" in kinds) + uris * ("UniformResourceIdentifier" in kinds)
-        return [name.decode(errors="replace") for name in found]
+            limits = _load_chains().list_constraints(self._watched.current.authorities, *chain)
+        # An access file tells the kinds apart by the colon, and a CA's rules for one kind do not apply to the other.
+        found = [each for each in dns_names if b":" not in each] + [each for each in uris if b":" in each]
+        if not (dns_names or uris or limits):  # a common name could spell a forbidden name
+            found = identity.get("x509_common_name", ())
+        names = (name.decode(errors="replace") for name in found)
+        return [name for name in names if all(_load_chains().permits_name(each, name) for each in limits)]
 
 
 @cache

@@ -240,7 +240,8 @@ async def test_a_ca_that_is_limited_to_uris_issues_no_node_certificate(tmp_path)
 async def test_a_constrained_ca_issues_no_identity_of_another_kind(engine, tmp_path):  # noqa: F811
     by_dns, by_uri = CONSTRAINT, x509.NameConstraints([x509.UniformResourceIdentifier("team")], None)
     root = issue(None, IS_CA, by_dns, name="CN=constrained root")
-    (tmp_path / "ca.crt").write_bytes(ROOT.pem + root.pem)
+    listed = issue(root, IS_CA, name="CN=listed intermediate")
+    (tmp_path / "ca.crt").write_bytes(ROOT.pem + listed.pem + root.pem)
     entry = '[[client]]\ncertificate = "{}"\nrole = "write"\n'
     (tmp_path / "access.toml").write_text("".join(map(entry.format, ("a.example", "id://team/a", "An App"))))
     cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
@@ -256,13 +257,39 @@ async def test_a_constrained_ca_issues_no_identity_of_another_kind(engine, tmp_p
 
     async with Node(config(client_tls_cert=cert, client_tls_key=key, insecure="on", **files)) as node:
         await node.wait_ready()
-        for issuer in intermediate(IS_CA, by_dns), root, intermediate(IS_CA, issuer=root):
+        unsent = listed._replace(chain=b"")  # its clients need not send it
+        for issuer in intermediate(IS_CA, by_dns), root, intermediate(IS_CA, issuer=root), unsent:
             assert await try_write(issuer, names("id://team/a", "a.example")) == "written"
             assert "name constraints" in await try_write(issuer, names("id://team/a"))
             assert "name constraints" in await try_write(issuer)
         assert "name constraints" in await try_write(intermediate(IS_CA, by_uri), names("a.example"))
         for issuer in ROOT, intermediate(IS_CA, by_uri):
             assert await try_write(issuer, names("id://team/a")) == "written"
+
+
+async def test_name_constraints_apply_below_an_intermediate_in_the_ca_file(engine, tmp_path):  # noqa: F811
+    dns, uri = x509.DNSName, x509.UniformResourceIdentifier
+    rules = x509.NameConstraints([dns("example"), dns(".below"), uri("team"), uri(".sub")], [dns("admin.example")])
+    allowed = ["example", "A.Example", "a.below", "id://team/a", "id://team:1/a", "id://a.sub/a"]
+    forbidden = ["a.org", "anexample", "below", "admin.example", "a.ADMIN.example", "id://a.team/a", "id://sub", "id:a"]
+    constrained = issue(ROOT, IS_CA, rules, name="CN=constrained")
+    listed = issue(constrained, IS_CA, name="CN=listed")
+    (tmp_path / "ca.crt").write_bytes(listed.pem + constrained.pem + ROOT.pem)
+    entry = '[[client]]\ncertificate = "{}"\nrole = "write"\n'
+    (tmp_path / "access.toml").write_text("".join(map(entry.format, allowed + forbidden)))
+    cert, key = issue(ROOT, names("node")).save(tmp_path / "node.crt")
+    files = {"client_tls_ca": str(tmp_path / "ca.crt"), "access_file": str(tmp_path / "access.toml")}
+
+    admitted = []
+    async with Node(config(client_tls_cert=cert, client_tls_key=key, insecure="on", **files)) as node:
+        await node.wait_ready()
+        for name in allowed + forbidden:
+            identity = x509.SubjectAlternativeName([uri(name) if ":" in name else dns(name)])
+            async with connect(node, issue(listed, identity, name="CN=An App")) as channel:
+                with contextlib.suppress(grpc.RpcError):
+                    await channel.unary_unary(KV + "Put")(put(), timeout=DEADLINE)
+                    admitted.append(name)
+    assert admitted == allowed
 
 
 @pytest.mark.parametrize("changed", [["ca"], ["access"], ["ca", "access"]], ids="+".join)
