@@ -58,7 +58,9 @@ def complete_and_check(values: dict[str, Any], source: Callable[[str], str]) -> 
             f"conditional_prefixes ({source('conditional_prefixes')}): got {size:,} bytes, expected at most "
             f"{MAX_PREFIX_BYTES:,}; give the site's keys a common prefix"
         )
-    if values.get("reap_after", inf) < (least := MIN_ROUNDS_BEFORE_REAPING * values.get("gossip_interval", 0)):
+    if values.get("reap_after", inf) < (
+        least := round(MIN_ROUNDS_BEFORE_REAPING * values.get("gossip_interval", 0), 9)
+    ):
         problems.append(
             f"reap_after ({source('reap_after')}): got {values['reap_after']:g}s, expected at least {least:g}s, or "
             f"{MIN_ROUNDS_BEFORE_REAPING} times gossip_interval, so that all nodes hear of a death in time"

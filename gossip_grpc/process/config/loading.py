@@ -8,6 +8,7 @@ import os
 import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, replace
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -115,8 +116,7 @@ class Config(NodeSettings):
         Raises:
             ConfigError: the configuration is invalid. The message has one line for each problem.
         """
-        if unknown := overrides.keys() - SETTINGS.keys():
-            raise TypeError(f"unexpected keyword argument: {parsing.unknown_name_message(min(unknown), SETTINGS)}")
+        _check_keywords(overrides)
         loaded = load(flags={}, environ=os.environ, file=None, arguments=overrides)
         warnings, source = list(loaded.warnings), loaded.sources["client_engine"]
         if loaded.config.client_engine != "grpcio" and not source.startswith(f"environment {DEFAULTS_PREFIX}"):
@@ -124,6 +124,21 @@ class Config(NodeSettings):
         for warning in warnings:
             logging.getLogger("gossip_grpc").warning("a setting may be wrong: %s", warning)
         return loaded.config
+
+
+def _check_keywords(given: Mapping[str, Any]) -> None:
+    if unknown := given.keys() - SETTINGS.keys():
+        advice = parsing.unknown_name_message(min(unknown), SETTINGS)
+        raise TypeError(f"unexpected keyword argument (see CHANGELOG.md for removed settings): {advice}")
+
+
+@wraps(_generated_init := Config.__init__)
+def _init_config(self: Config, **settings: Any) -> None:
+    _check_keywords(settings)
+    _generated_init(self, **settings)
+
+
+Config.__init__ = _init_config  # type: ignore[method-assign]  # a dataclass has no hook for unknown names
 
 
 @dataclass(frozen=True)

@@ -865,5 +865,11 @@ def test_restricted_clients_need_a_secured_peer_port(guard) -> None:
 
 def test_a_member_cannot_be_reaped_before_all_nodes_have_heard_of_its_death():
     assert Config(reap_after=30, gossip_interval=10).reap_after == 30
+    assert Config(reap_after=1.2, gossip_interval=0.4).reap_after == 1.2
     with pytest.raises(ConfigError, match=r"reap_after .*: got 29s, expected at least 30s"):
         Config(reap_after=29, gossip_interval=10)
+
+
+def test_a_removed_setting_in_python_points_to_the_changelog():
+    with pytest.raises(TypeError, match=r"CHANGELOG\.md.*strict_conditions"):
+        Config(strict_conditions="on")
