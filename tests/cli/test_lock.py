@@ -90,8 +90,13 @@ def test_a_signal_that_comes_before_the_grant_arrives_frees_the_lock(nodes, monk
 IN_OWN_GROUP = (sys.executable, "-c", "import os, sys; os.setpgid(0, 0); os.execvp(sys.argv[1], sys.argv[1:])")
 """Leaves its process group, as `timeout` does."""
 
+IN_OWN_SESSION = (sys.executable, "-c", "import subprocess, sys; subprocess.run(sys.argv[1:], start_new_session=True)")
+"""Waits for a child in another session, as `su -c` does."""
+
 in_any_group = pytest.mark.parametrize(
-    "prefix", [(), IN_OWN_GROUP, ("sh", "-c", '"$@"; true', "sh", *IN_OWN_GROUP)], ids=["plain", "own group", "nested"]
+    "prefix",
+    [(), IN_OWN_GROUP, ("sh", "-c", '"$@"; true', "sh", *IN_OWN_GROUP), IN_OWN_SESSION],
+    ids=["plain", "own group", "nested", "own session"],
 )
 
 
@@ -115,6 +120,25 @@ def test_a_killed_wrapper_takes_its_command_with_it(nodes, prefix):
         process.kill()
         assert process.communicate(timeout=DEADLINE)[0] == ""  # the command has the same pipes
     nodes[1].lock("job", wait=DEADLINE).release()
+
+
+def test_a_terminated_command_takes_the_session_that_it_waits_for_with_it(nodes):
+    with start(
+        nodes[0], "lock", "job", "--", *IN_OWN_SESSION, "sh", "-c", "echo up; sleep 10; echo survived"
+    ) as process:
+        assert process.stdout.readline() == "up\n"
+        process.terminate()
+        assert process.communicate(timeout=DEADLINE)[0] == ""
+
+
+def test_a_daemon_outlives_a_command_that_is_stopped(nodes):
+    daemon = shlex.join(
+        [sys.executable, "-c", "import os, time; os.setsid(); print('up'); time.sleep(4); print('alive')"]
+    )
+    with start(nodes[0], "lock", "job", "--", "sh", "-c", f"(PYTHONUNBUFFERED=1 {daemon} &); sleep 30") as process:
+        assert process.stdout.readline() == "up\n"
+        process.terminate()
+        assert process.communicate(timeout=DEADLINE)[0] == "alive\n"
 
 
 def test_a_daemon_that_the_command_has_started_keeps_running(nodes):

@@ -48,7 +48,9 @@ class GuardedCommand:
         self._needs_terminal = False
         self._received: list[int] = []
         self._groups: set[int] = set()
-        self._next_scan = 0.0
+        self._detached: set[int] = set()  # the groups in other sessions that belong to the work
+        self._condemned: set[int] = set()  # those of them that must end although their parents may exit first
+        self._started_at = self._next_scan = time.monotonic()
         self._background: list[int] = []  # the processes that have outlived the command
         self._is_interrupted = False
         for number in (signal.SIGINT, signal.SIGTERM):
@@ -99,6 +101,7 @@ class GuardedCommand:
             self.process.wait(seconds)
         while self._received:
             self._is_interrupted = True
+            self._condemn_detached()
             if self._received.pop(0) == signal.SIGINT:
                 self._signal_all(signal.SIGINT)  # as a terminal does
             else:
@@ -127,6 +130,7 @@ class GuardedCommand:
         if sys.platform == "win32":
             children.request_stop(self.process)
         else:
+            self._condemn_detached()
             self._signal_all(signal.SIGTERM)
 
     def close(self) -> None:
@@ -146,13 +150,19 @@ class GuardedCommand:
             children.forward_signal(self.process, number)
             return
         self._find_groups()
-        for group in (*self._groups, self._guard.pid):
+        detached = () if number == signal.SIGINT else self._detached  # a terminal's Ctrl-C does not reach them either
+        for group in (*detached, *self._groups, self._guard.pid):
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, number)
 
+    def _condemn_detached(self) -> None:
+        self._find_groups()
+        self._condemned = self._detached
+
     def _find_groups(self) -> None:
-        """Tell the guard of the command's other groups. A daemon, which has its own session, is left alone."""
-        self._next_scan = time.monotonic() + SCAN_INTERVAL
+        """Tell the guard of the command's other groups."""
+        now = time.monotonic()
+        self._next_scan = now + min(now - self._started_at, SCAN_INTERVAL)  # most groups begin at the start
         if sys.platform == "win32":
             return
         groups = set()
@@ -163,19 +173,32 @@ class GuardedCommand:
         if is_running := self.process.poll() is None:
             groups.add(self.process.pid)  # it may be about to begin one
         parents, known = _read_parents(), {self._guard.pid, os.getpgrp()}
-        family = set(_list_family(self.process.pid, parents) if is_running else ())
+        family = set(_list_family([self.process.pid], parents) if is_running else ())
         for pid in parents:
             with suppress(OSError):
                 is_new = os.getsid(pid) == os.getsid(0) and (group := os.getpgid(pid)) not in known
                 if is_new and (pid in family or self._has_mark(pid)):
                     groups.add(group)
         groups -= known
-        if groups != self._groups and self._guard.stdin is not None:
-            self._groups = groups
+        told, self._groups = self._groups | self._detached, groups
+        self._detached = self._find_detached(parents)
+        if (guarded := groups | self._detached) != told and self._guard.stdin is not None:
             with suppress(BrokenPipeError):  # the command has killed its own group
-                self._guard.stdin.write(" ".join(f"-{group}" for group in groups).encode() + b"\n")
+                self._guard.stdin.write(" ".join(f"-{group}" for group in guarded).encode() + b"\n")
         if not is_running:
             self._background = [pid for pid in parents if pid != self._guard.pid and self._is_in_groups(pid)]
+
+    def _find_detached(self, parents: dict[int, int]) -> set[int]:
+        """Return the work's groups in other sessions, as under `su -c`. A daemon is an orphan, and is left alone."""
+        group_of: dict[int, int] = {}
+        if sys.platform != "win32":
+            for pid in parents:
+                with suppress(OSError):
+                    group_of[pid] = os.getpgid(pid)
+        own = {self._guard.pid, *self._groups}
+        members = [pid for pid, group in group_of.items() if group in own or group in self._condemned]
+        found = {group_of[pid] for pid in _list_family(members, parents) if pid in group_of}
+        return found - own - {group_of.get(os.getpid(), 0)}
 
     def _has_mark(self, pid: int) -> bool:
         return bool(self._mark) and self._mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
@@ -187,12 +210,12 @@ class GuardedCommand:
         return False
 
 
-def _list_family(ancestor: int, parents: dict[int, int]) -> list[int]:
-    """Return a process and its descendants."""
+def _list_family(ancestors: list[int], parents: dict[int, int]) -> list[int]:
+    """Return some processes and their descendants."""
     by_parent = defaultdict(list)
     for pid, parent in parents.items():
         by_parent[parent].append(pid)
-    family = [ancestor]
+    family = list(ancestors)
     for pid in family:
         family += by_parent.pop(pid, [])
     return family
