@@ -161,7 +161,9 @@ class HoldState:
     def explain_loss(self) -> LockLostError:
         """Return the error for a hold that has ended while its holder was working."""
         cause = self.problem or "this process was paused, or too busy to renew it"
-        return LockLostError(f"the lock {self.name!r} was lost: {cause}", reason=Reason.LOCK_LOST)
+        error = LockLostError(f"the lock {self.name!r} was lost: {cause}", reason=Reason.LOCK_LOST)
+        error.may_have_taken_effect = True  # it stands for the block's writes, even one that the loss has cancelled
+        return error
 
 
 def is_transient(error: GossipError) -> bool:

@@ -187,11 +187,17 @@ export async function runLocked<T>(
     result = await work(hold);
   } catch (error) {
     const loss = await hold.release(claim);
-    throw loss && (error as Error | undefined)?.cause === loss ? loss : error; // Node.js wraps a signal's reason
+    const isLoss = error === loss || (error as Error | undefined)?.cause === loss; // Node.js wraps a signal's reason
+    throw loss && isLoss ? describeLostWork(loss) : error;
   }
   const loss = await hold.release(claim);
-  if (loss) throw loss;
+  if (loss) throw describeLostWork(loss);
   return result;
+}
+
+/** The error of `lock` stands for the work's writes, even one that the loss has cancelled, so it must not deny them. */
+function describeLostWork(loss: GossipError): GossipError {
+  return new GossipError(loss.message, loss.code, { reason: loss.reason, mayHaveTakenEffect: true });
 }
 
 /** Releases what a failed acquisition may have been granted. */

@@ -463,7 +463,10 @@ test("a call that a lost hold cancels does not deny its write, and frees its loc
     });
     throw results[0].reason;
   };
-  await assert.rejects(client.lock("doubt/outer", work, { ttl: 3_000 }), { reason: "LOCK_LOST" });
+  await assert.rejects(client.lock("doubt/outer", work, { ttl: 3_000 }), {
+    reason: "LOCK_LOST",
+    mayHaveTakenEffect: true,
+  });
   assert.deepEqual(
     results.map(({ reason }) => [reason?.reason, reason?.mayHaveTakenEffect]),
     [...Array(3).fill(["OUTCOME_UNKNOWN", true]), ["LOCK_LOST", false]],

@@ -117,6 +117,26 @@ async def test_a_hold_that_cannot_be_renewed_cancels_its_block_before_the_next_o
         assert events == ["stopped"]
 
 
+async def test_a_lost_hold_does_not_deny_the_write_that_it_has_cancelled(nodes, monkeypatch):
+    decide = forwarding.ConditionalWrites.decide
+
+    async def withhold_response(self, request, context):
+        response = await decide(self, request, context)
+        if b"result" in request.SerializeToString():
+            await nodes[1].run(release_lock("job", hold.token))
+            await asyncio.Event().wait()
+        return response
+
+    monkeypatch.setattr(forwarding.ConditionalWrites, "decide", withhold_response)
+    async with AsyncClient(nodes[0].client_address, timeout=DEADLINE) as client:
+        with pytest.raises(LockLostError) as caught:
+            async with client.lock("job", ttl=5) as hold:
+                await client.kv.apply(hold=hold, put={"result": "done"})
+    monkeypatch.undo()
+    assert (await nodes[1].kv.get("result", linearizable=True)).value == "done"
+    assert caught.value.may_have_taken_effect
+
+
 def test_a_thread_keeps_its_hold_beyond_the_ttl_and_loses_it_in_a_partition():
     with blocking_cluster(3) as (first, *others), Client(first.client_address) as client:
         hold = client.lock("job", ttl=2)

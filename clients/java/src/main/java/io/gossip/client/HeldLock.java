@@ -145,7 +145,7 @@ public final class HeldLock implements AutoCloseable {
     }
     claim.release(token());
     if (cause != null) {
-      throw GossipException.aborted("LOCK_LOST", "the lock " + name() + " was lost: " + cause);
+      throw GossipException.aborted("LOCK_LOST", "the lock " + name() + " was lost: " + cause).withEffect(true); // the block has run
     }
   }
 

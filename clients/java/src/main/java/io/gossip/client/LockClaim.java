@@ -7,11 +7,11 @@ import io.gossip.v1.Hold;
 import io.gossip.v1.LockServiceGrpc;
 import io.gossip.v1.LockServiceLockRequest;
 import io.gossip.v1.LockServiceUnlockRequest;
-import io.grpc.Context;
 import io.grpc.Deadline;
 import java.time.Duration;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.Semaphore;
 
 /** The calls that acquire and release one hold of a lock. They name the holder, because a grant's response can be lost. */
 final class LockClaim {
@@ -51,14 +51,23 @@ final class LockClaim {
     }
   }
 
-  /** Returns after its first attempt. It repeats a failed one for as long as the hold could last. */
+  /**
+   * Returns after its first attempt. It repeats a failed one for as long as the hold could last. Another thread makes the calls,
+   * because a shutdown interrupts or cancels the caller, and then closes the client.
+   */
   void release(long token) {
-    try {
-      tryRelease(token);
-    } catch (GossipException error) {
-      Connection.LOG.log(WARNING, "the lock " + request.getName() + " may stay held until its TTL ends: " + error.getMessage());
-      connection.threads.execute(() -> keepReleasing(token, error));
-    }
+    var attempted = new Semaphore(0);
+    connection.threads.execute(() -> {
+      try {
+        tryRelease(token);
+      } catch (GossipException error) {
+        Connection.LOG.log(WARNING, "the lock " + request.getName() + " may stay held until its TTL ends: " + error.getMessage());
+        connection.threads.execute(() -> keepReleasing(token, error));
+      } finally {
+        attempted.release();
+      }
+    });
+    attempted.acquireUninterruptibly();
   }
 
   private void keepReleasing(long token, GossipException first) {
@@ -74,16 +83,8 @@ final class LockClaim {
     }
   }
 
-  /** Also works for a caller that was interrupted or cancelled, which is often why its work has ended. */
   private void tryRelease(long token) {
     var unlock = LockServiceUnlockRequest.newBuilder().setName(request.getName()).setToken(token).setHolder(request.getHolder()).build();
-    boolean wasInterrupted = Thread.interrupted();
-    try {
-      Context.ROOT.run(() -> calls.call(LockServiceGrpc.getUnlockMethod(), unlock, Times.after(timeout).minimum(Times.after(ttl)), null));
-    } finally {
-      if (wasInterrupted) {
-        Thread.currentThread().interrupt();
-      }
-    }
+    calls.call(LockServiceGrpc.getUnlockMethod(), unlock, Times.after(timeout).minimum(Times.after(ttl)), null);
   }
 }
