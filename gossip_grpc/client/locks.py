@@ -8,6 +8,7 @@ import threading
 import time
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import closing, suppress
+from functools import partial
 from typing import Self
 
 from gossip_grpc.client import arguments as checked
@@ -22,7 +23,7 @@ MAX_SLEEP = 0.25
 """Seconds after which a wait reads the clock again, because timers stand still while the machine is suspended."""
 
 MAX_WITHDRAWAL_WAIT = 1.0
-"""Seconds for which an acquisition that has failed waits for its release, because the process may be about to exit."""
+"""Seconds for which a failed or cancelled caller waits for its release, because the process may be about to exit."""
 
 _releases: set[asyncio.Task[None]] = set()
 """The event loop refers to its tasks only weakly."""
@@ -161,7 +162,12 @@ class AsyncHold(_BaseHold):
         if self._state.needs_release:
             _releases.add(task := asyncio.create_task(release()))
             task.add_done_callback(_releases.discard)
-            await asyncio.wait([first_attempt, task], timeout=max_wait, return_when=asyncio.FIRST_COMPLETED)
+            wait = partial(asyncio.wait, [first_attempt, task], return_when=asyncio.FIRST_COMPLETED)
+            try:
+                await wait(timeout=max_wait)
+            except asyncio.CancelledError:
+                await wait(timeout=MAX_WITHDRAWAL_WAIT)  # a shutdown closes the client next
+                raise
 
 
 def _start_thread(work: Callable[[], None]) -> threading.Thread:

@@ -137,6 +137,19 @@ async def test_a_lost_hold_does_not_deny_the_write_that_it_has_cancelled(nodes, 
     assert caught.value.may_have_taken_effect
 
 
+async def test_a_task_that_is_cancelled_as_it_releases_frees_the_lock_before_it_closes_its_client(nodes, monkeypatch):
+    monkeypatch.setattr("gossip_grpc.client.locks.MAX_WITHDRAWAL_WAIT", DEADLINE)
+
+    async def work():
+        async with AsyncClient(nodes[0].client_address) as client, client.lock("job", ttl=60):
+            task.cancel()
+
+    await asyncio.wait([task := asyncio.create_task(work())])
+    assert task.cancelled()
+    async with nodes[0].lock("job", wait=5):
+        pass
+
+
 def test_a_thread_keeps_its_hold_beyond_the_ttl_and_loses_it_in_a_partition():
     with blocking_cluster(3) as (first, *others), Client(first.client_address) as client:
         hold = client.lock("job", ttl=2)
