@@ -13,7 +13,6 @@ from pathlib import Path
 from typing import IO
 
 from gossip_grpc.common.input_files import rewind_stream
-from gossip_grpc.common.platforms.files import sqlite_uri
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import files, schema
 from gossip_grpc.node.storage.log_frames import verify_log
@@ -35,12 +34,7 @@ _COPY_BYTES = 1 << 20
 
 def check_backup(backup: Path, name: str) -> Head:
     """Like `files.check_database`, but errors give advice for a backup instead of a node's own database."""
-    # This comes first, because such a log can also make the database look damaged.
-    if has_frames(log := files.wal_path(backup)) and _is_newer_than_log(backup):
-        raise ConfigError(
-            f"{name}: {log} is from an earlier copy than {backup}, and would undo later writes. Copy both files again, "
-            "or move the log away if the original has none"
-        )
+    files.check_log_matches(backup, name)
     try:
         head = files.check_database(backup, name)
         if backup.stat().st_size % MIN_PAGE_BYTES:  # SQLite pads the last page with zeros
@@ -92,21 +86,6 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
         f"{label} is a node's {files.DATABASE} without a log. If its directory has a {files.DATABASE}-wal, the latest "
         "writes are missing; start again with both files"
     )
-
-
-def _is_newer_than_log(database: Path) -> bool:
-    """SQLite applies any log that lies beside a database. Each commit has the running time, which never decreases."""
-    try:
-        # This comes first, so that a running node's commits in between can only make the log newer.
-        with contextlib.closing(sqlite3.connect(f"{sqlite_uri(database)}?immutable=1", uri=True)) as bare:
-            merged = schema.read_head(bare)
-    except (sqlite3.Error, ValueError):  # during a checkpoint, the database is readable only with its log
-        return False
-    try:
-        with contextlib.closing(files.connect_to_read(database)) as whole:
-            return merged.running_milliseconds > schema.read_head(whole).running_milliseconds
-    except (sqlite3.Error, ValueError) as error:  # unless SQLite cannot open the log, its pages do not fit the database
-        return not isinstance(error, sqlite3.OperationalError)
 
 
 def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:

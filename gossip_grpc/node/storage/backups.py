@@ -159,6 +159,7 @@ def check_directory(directory: Path, cluster: str, node_id: str) -> None:
     files.check_restore_finished(directory)
     database = directory / files.DATABASE
     if os.access(database, os.R_OK):
+        files.check_log_matches(database, "data_dir")
         files.check_last_commits(database, "data_dir")
         head = files.check_database(database, "data_dir", cluster=cluster, node_id=node_id)
         files.check_log_present(database, "data_dir", head)
@@ -267,6 +268,7 @@ def inspect(path: Path) -> DatabaseSummary:
     """
     database = database_of(path)
     if path.is_dir():
+        files.check_log_matches(database, "DATA-DIR")
         files.check_last_commits(database, "DATA-DIR")
         files.check_log_present(database, "DATA-DIR", files.check_database(database, "DATA-DIR"))
     else:

@@ -15,7 +15,7 @@ import sqlite3
 from contextlib import suppress
 
 from gossip_grpc.node.storage.files import Directory
-from gossip_grpc.node.storage.log_marker import remove_log_marker, write_log_marker
+from gossip_grpc.node.storage.log_marker import remove_log_marker, write_log_marker, write_log_start
 
 CHECKPOINT_BYTES = 4 << 20
 """The size of the write-ahead log that triggers a checkpoint."""
@@ -51,6 +51,10 @@ class Checkpoints:
             with suppress(OSError):  # file times are coarse, and a write in the same tick must change this one too
                 os.utime(database, ns=(found.st_atime_ns, found.st_mtime_ns - 1))
             self._merged_at = database.stat().st_mtime_ns
-            write_log_marker(self._connection)
+            with self._connection:
+                self._connection.execute("BEGIN IMMEDIATE")
+                write_log_marker(self._connection)
+                if not is_busy and merged == frames:
+                    write_log_start(self._connection)
             size = self._directory.log.stat().st_size  # a reader, such as a backup, keeps the log from starting over
             self._due_bytes = CHECKPOINT_BYTES + (size if size > CHECKPOINT_BYTES else 0)

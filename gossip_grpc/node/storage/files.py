@@ -22,7 +22,13 @@ from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError, NotNowError
 from gossip_grpc.node.storage import integrity, schema
 from gossip_grpc.node.storage.log_frames import lacks_commits, verify_log
-from gossip_grpc.node.storage.log_marker import is_complete_copy, is_without_log, write_log_marker
+from gossip_grpc.node.storage.log_marker import (
+    has_frames,
+    is_complete_copy,
+    is_without_log,
+    read_log_start,
+    write_log_marker,
+)
 from gossip_grpc.node.storage.schema import Head
 from gossip_grpc.process.runtime.directories import LockDescriptor
 from gossip_grpc.process.runtime.logs import get_logger
@@ -161,6 +167,7 @@ class Directory:
                     connection.execute("BEGIN")
                     schema.create_tables(connection, Head(cluster, node_id, generation))
                     connection.execute("COMMIT")
+            check_log_matches(self.database, "data_dir")
             verify_log(self.log)
             check_last_commits(self.database, "data_dir")
             # The node verifies the records while it loads them, which saves reading them twice.
@@ -366,6 +373,44 @@ def connect_to_read(path: Path) -> sqlite3.Connection:
     if is_exclusive:
         connection.execute("PRAGMA locking_mode = EXCLUSIVE")
     return connection
+
+
+def check_log_matches(database: Path, name: str) -> None:
+    """Raise ConfigError if a log has remained from another copy of a database. Safe while a node is running.
+
+    SQLite applies any log that lies beside a database. Call this first, because the result can also look damaged.
+    """
+    log = wal_path(database)
+    if os.access(log, os.R_OK) and has_frames(log) and _is_log_of_another_copy(database):
+        raise ConfigError(
+            f"{name}: {log} is from another copy than {database}, and would damage its data. Copy both files again, "
+            "or move the log away if the original has none"
+        )
+
+
+def _is_log_of_another_copy(database: Path) -> bool:
+    """Each commit has the running time, which never decreases. So the database's lies between its log's first and last.
+
+    In this order of reads, the commits and checkpoints of a running node cannot cause a mismatch.
+    """
+    if not (merged := _read_merged_time(database)):
+        return False
+    try:
+        with contextlib.closing(connect_to_read(database)) as whole:
+            start, end = read_log_start(whole), schema.read_head(whole).running_milliseconds
+    except (sqlite3.Error, ValueError) as error:  # unless SQLite cannot open the log, its pages do not fit the database
+        return not isinstance(error, sqlite3.OperationalError)
+    return merged > end or 0 < _read_merged_time(database) < start
+
+
+def _read_merged_time(database: Path) -> int:
+    """Return the running time of a database without its log, or 0. During a checkpoint, it may be unreadable."""
+    try:
+        with contextlib.closing(sqlite3.connect(f"{sqlite_uri(database)}?immutable=1", uri=True)) as bare:
+            integrity.verify_metadata(bare)
+            return schema.read_head(bare).running_milliseconds
+    except (sqlite3.Error, ValueError, TypeError):
+        return 0
 
 
 def has_lost_commits(database: Path) -> bool:

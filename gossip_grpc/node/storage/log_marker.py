@@ -5,6 +5,8 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
+from gossip_grpc.node.storage import schema
+
 MIN_PAGE_BYTES = 512
 """SQLite's smallest page size. The size of every intact database is a multiple of it."""
 
@@ -15,6 +17,8 @@ _JOURNAL_MODE_BYTE = 18
 """A field of SQLite's header, which is 2 in a node's own database, and 1 in a backup."""
 
 _LOG_MAGIC, _LOG_HEADER_BYTES = b"\x37\x7f\x06", 32
+
+_LOG_START_ROW = "log_start"
 
 
 def is_without_log(database: Path, log: Path) -> bool:
@@ -65,3 +69,13 @@ def write_log_marker(connection: sqlite3.Connection) -> None:
 def remove_log_marker(connection: sqlite3.Connection) -> None:
     """Also call this on a database that an older release may run on, because that release would keep the marker."""
     connection.execute("DELETE FROM meta WHERE name = 'includes_log'")
+
+
+def write_log_start(connection: sqlite3.Connection) -> None:
+    """Record the running time that `state.db` has reached by a complete checkpoint. The log fits no older database."""
+    schema.write_meta(connection, _LOG_START_ROW, str(schema.read_head(connection).running_milliseconds))
+
+
+def read_log_start(connection: sqlite3.Connection) -> int:
+    row = connection.execute("SELECT value FROM meta WHERE name = ?", (_LOG_START_ROW,)).fetchone()
+    return int(row[0]) if row else 0

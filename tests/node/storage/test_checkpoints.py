@@ -55,8 +55,51 @@ async def test_a_log_that_an_earlier_copy_has_left_is_rejected(tmp_path):
         await asyncio.sleep(0.01)  # a commit has its time in milliseconds
         await node.kv.put("k", "Tuesday")
     shutil.copy(source / "state.db", tmp_path)  # a stopped node has no log
-    with pytest.raises(ConfigError, match="from an earlier copy"):
+    with pytest.raises(ConfigError, match="from another copy"):
         backups.restore(tmp_path / "state.db", tmp_path / "restored")
     (tmp_path / "state.db-wal").unlink()
     backups.restore(tmp_path / "state.db", tmp_path / "restored")
     assert [each.record.content for each in backups.read_stored_records(tmp_path / "restored", "k")] == ["Tuesday"]
+
+
+async def expect_a_foreign_log(directory, value):
+    """Everything rejects the directory and leaves it unchanged, and the advice recovers the database's value."""
+    settings = config(node_id="a", data_dir=str(directory))
+    before = {path.name: path.read_bytes() for path in directory.glob("state.db*")}
+    with pytest.raises(ConfigError, match="from another copy"):
+        backups.check_directory(directory, settings.cluster, "a")
+    with pytest.raises(ConfigError, match="from another copy"):
+        backups.inspect(directory)
+    with pytest.raises(ConfigError, match="from another copy"):
+        async with Node(settings):
+            pass
+    assert {path.name: path.read_bytes() for path in directory.glob("state.db*")} == before
+    (directory / "state.db-wal").unlink()
+    async with Node(settings) as node:
+        assert (await node.kv.get("k")).value == value
+
+
+@pytest.mark.parametrize("other_keys", [0, 100])
+async def test_a_node_does_not_start_with_the_log_of_an_earlier_copy(tmp_path, other_keys):
+    source, target = tmp_path / "source", tmp_path / "target"
+    async with Node(config(node_id="a", data_dir=str(source))) as node:
+        await node.kv.put("k", "Monday")
+        shutil.copytree(source, target)  # to shorten the outage of a move
+        await asyncio.sleep(0.01)
+        for key in ("k", *map(str, range(other_keys))):
+            await node.kv.put(key, "Tuesday")
+    shutil.copytree(source, target, dirs_exist_ok=True)
+    await expect_a_foreign_log(target, "Tuesday")
+
+
+async def test_a_node_does_not_start_with_the_log_of_a_later_copy(tmp_path):
+    source, saved, killed = tmp_path / "source", tmp_path / "saved", tmp_path / "killed"
+    for day, copy in (("Monday", saved), ("Tuesday", tmp_path / "unused")):
+        async with Node(config(node_id="a", data_dir=str(source))) as node:
+            await asyncio.sleep(0.01)
+            await node.kv.put("k", day)
+        shutil.copytree(source, copy)
+    async with Node(config(node_id="a", data_dir=str(source))):
+        shutil.copytree(source, killed)
+    shutil.copytree(saved, killed, dirs_exist_ok=True)
+    await expect_a_foreign_log(killed, "Monday")
