@@ -2,6 +2,7 @@
 
 import pytest
 
+from gossip_grpc.core.conditions.locks import MAX_LOCK_TTL
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.promise import Promise
 from gossip_grpc.core.model.records import Kind
@@ -130,6 +131,19 @@ def test_a_lone_node_decides_until_another_joins_and_again_once_that_has_left():
 def test_a_node_without_settings_blocks_the_list_of_others_even_while_it_is_stopped():
     world = play("cluster 1; at 1s join n2; at 2s declare n2; at 2s reload n2; at 4s leave n1 disk", 10.0)
     assert reject(world, "n2").reason == Reason.NO_VOTERS
+
+
+def test_the_advice_works_after_a_node_without_settings_has_retired():
+    world = play("cluster 1; at 4s update n1 list; at 5s join n2; at 8s retire n1 5s", 12.0)
+    assert "--initial-voters n2" in str(reject(world, "n2"))
+    for step in ("declare n2", "reload n2"):
+        act(world, step)
+    run(world, 2.0)
+    assert "members forget --absent" in str(reject(world, "n2"))
+    run(world, MAX_LOCK_TTL / 1000)
+    act(world, "forget-absent n2")
+    run(world, 2.0)
+    assert update_now(world, "n2") == ACKNOWLEDGED
 
 
 def test_a_lone_node_keeps_its_writes_when_it_gets_a_list_and_two_peers():
