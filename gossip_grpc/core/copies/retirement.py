@@ -17,6 +17,7 @@ returns to its bulk round, which discards its confirmations, and then confirms t
 
 from __future__ import annotations
 
+from gossip_grpc.core.conditions.decider import join_names
 from gossip_grpc.core.copies.waits import (
     Copy,
     CopyAnswer,
@@ -86,6 +87,13 @@ class Retirement:
     def _check_voters(self, now: float) -> None:
         """Raise LocalError if the voters that stay are no majority: too few run, or have responded by the deadline."""
         rules = self._engine.conditions.rules
+        if others := rules.list_left_without_voters():
+            raise LocalError(
+                f"the node keeps running, because it is the last voter of its site, and {join_names(others)} would "
+                "reject conditional writes without it. First give this node and the new voters an initial_voters that "
+                "names them, and reload it. To close the site, remove its other members first",
+                reason=Reason.MEMBER_UNREACHABLE,
+            )
         present = self._wait.copies if now >= self._deadline else rules.view.running
         if absent := rules.list_needed_for_retirement(present):
             raise LocalError(

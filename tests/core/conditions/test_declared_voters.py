@@ -102,6 +102,22 @@ def test_a_retiring_voter_stays_until_a_slow_disk_has_the_change():
     assert list_voters(world) == ["n1"]
 
 
+@pytest.mark.parametrize("second", ["at 10s retire n2 5s", "at 14s retire n2 5s"], ids=["together", "in turn"])
+def test_the_last_voter_retires_only_after_other_members_have_taken_over(second):
+    site = f"{DECLARED}; at 0s disk n4 2ms; at 2s join n4; at 6s retire n3 5s; at 10s retire n1 5s; {second}"
+    world = play(f"{site}; at 25s update n4 list", 20.0)
+    assert world.copies.outcomes[("retire", Reason.MEMBER_UNREACHABLE)] == 1
+    assert finish(world, 27.0) == [ACKNOWLEDGED] * 2
+    (last,) = list_voters(world)
+    for step in ("declare n4", f"reload {last} n4"):
+        act(world, step)
+    world.run_until(world.now + 5.0)
+    act(world, f"retire {last} 5s")
+    world.run_until(world.now + 5.0)
+    assert [host.name for host in world.live_hosts()] == ["n4"]
+    assert update_now(world, "n4") == ACKNOWLEDGED
+
+
 def test_a_retirement_without_a_quorum_fails_at_once_and_the_voter_stays():
     site = f"{DECLARED.replace('cluster 3', 'cluster 4')}; at 0s disk n4 2ms"
     world = play(f"{site}; at 6s crash n1 disk; at 6s crash n2 disk; at 20s retire n3 30s", 26.0)

@@ -127,13 +127,14 @@ def test_the_largest_values_and_the_writes_of_one_key_get_groups_of_their_own():
 
 def test_a_retiring_voter_hands_over_the_group_that_was_in_flight():
     world = play(
-        "cluster 1 declared=on; at 0s disk n1 20ms; at 1s join n2 non-voter; at 1s disk n2 1ms; "
-        "at 2500ms update n1 list; at 3s retire n1 5s",
-        2.99,
+        "cluster 2 declared=on profile=wan; site shop n1; site office n2; path shop office latency=1ms; "
+        "at 0s disk n1 100ms; at 0s disk n2 1ms; at 19s update n1 shop/list; at 20s retire n1 5s",
+        19.99,
     )
     engine, calls = world.hosts["n1"].engine, []
     while not engine.writes.is_retiring:
-        calls.append(decide(world, "n1", creation(f"key{len(calls)}")))
+        assert world.now < 25.0
+        calls.append(decide(world, "n1", creation(f"shop/key{len(calls)}")))
         world.run_until(world.now + 0.002)
     wait_until(world, lambda: engine.leaving)
     written = [record for call in calls for record in call.records]
