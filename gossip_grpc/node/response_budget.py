@@ -46,14 +46,14 @@ class ResponseBudget:
     """The room for the responses of one port, or of all client ports.
 
     Args:
-        drop_reader: ends the call of a caller at a peer, and frees its unsent response.
+        drop_reader: ends the call of a caller at a peer, and frees its unsent response of some size.
 
     Attributes:
         used: the reserved bytes.
         encoded_bytes: the bytes of the encodings that streams share.
     """
 
-    def __init__(self, drop_reader: Callable[[Any, str], None]) -> None:
+    def __init__(self, drop_reader: Callable[[Any, str, int], None]) -> None:
         self.used = self.encoded_bytes = 0
         self.unread: dict[Reservation, float] = {}  # since when, oldest first
         self.sharers: dict[int, dict[Reservation, None]] = {}  # by the identity of their bytes; the first one pays
@@ -160,7 +160,7 @@ class ResponseBudget:
             overdue = [each for each in payers if now - self.unread[each] >= CONTENDED_PATIENCE / 2]
             slow = overdue[len(overdue) // 2 :]
         for reader in [sharer for each in slow for sharer in each.list_sharers()]:
-            self._drop_reader(reader.caller, reader.lane[1])
+            self._drop_reader(reader.caller, reader.lane[1], reader.size)
             reader.close()
 
 

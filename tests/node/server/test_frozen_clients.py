@@ -11,11 +11,21 @@ import pytest
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.common.platforms.sockets import shut_down_accepted_connections
 from gossip_grpc.gen.gossip.v1 import kv_pb2
+from gossip_grpc.node import response_budget
 from gossip_grpc.node.server.access.closing import ConnectionCloser
 from gossip_grpc.node.server.fairness import slow_readers
 from gossip_grpc.node.server.transport import listeners
 from tests.node.server.http2.conftest import engine  # noqa: F401  a fixture
-from tests.node.server.http2.frames import GET, MAGIC, MAX_WINDOW, call, connect, window_setting, window_update
+from tests.node.server.http2.frames import (
+    GET,
+    MAGIC,
+    MAX_WINDOW,
+    RawClient,
+    call,
+    connect,
+    window_setting,
+    window_update,
+)
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE
 
@@ -89,6 +99,35 @@ async def test_the_oldest_of_too_many_watches_that_ended_unread_is_dropped(engin
             assert await older.read_outcome(1) in {"RESET", "CLOSED"}
             newer.send(window_setting(65_535))
             assert await newer.read_outcome(1) == "RESOURCE_EXHAUSTED"
+
+
+@pytest.mark.parametrize("engine", ["grpcio"], indirect=True)
+async def test_dropped_readers_at_a_unix_socket_are_disconnected_once_they_hold_too_much(engine, monkeypatch):  # noqa: F811
+    monkeypatch.setattr(response_budget, "MAX_RESPONSE_BYTES", 1 << 20)
+    monkeypatch.setattr(response_budget, "CONTENDED_PATIENCE", 0.1)
+    monkeypatch.setattr(slow_readers, "MAX_KEPT_BYTES", 1 << 20)
+    monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
+
+    @contextlib.asynccontextmanager
+    async def get_unread(count):
+        client = RawClient(*await asyncio.open_unix_connection(path))
+        with contextlib.closing(client.writer):
+            client.send(MAGIC + window_setting(0) + window_update(0, 1 << 30))
+            client.send(b"".join(call(each, "Get", GET, {"user-agent": f"w{each}"}) for each in STREAMS[:count]))
+            yield client
+
+    with tempfile.TemporaryDirectory(dir="/tmp") as folder:  # a short path
+        path = f"{folder}/node.sock"
+        async with Node(config(client_listen=f"unix:{path}")) as node, AsyncClient(node.client_address) as reader:
+            await node.kv.put("k", bytes(200_000))
+            for _ in range(8):  # those that read late no longer count
+                async with get_unread(4) as late:
+                    await late.read_until(lambda: len(late.headers) == 4)
+                    late.send(window_setting(1 << 20))
+                    assert {await late.read_outcome(stream) for stream in STREAMS[:4]} == {"OK"}
+            async with get_unread(len(STREAMS)) as frozen:
+                assert await frozen.read_outcome(1) == "CLOSED"
+            assert len((await reader.kv.get("k", timeout=DEADLINE)).value) == 200_000
 
 
 @pytest.mark.parametrize(("host", "is_ended"), [("127.0.0.1", True), ("::", True), ("127.0.0.2", False)])

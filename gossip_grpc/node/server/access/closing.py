@@ -5,10 +5,18 @@ from __future__ import annotations
 import asyncio
 from urllib.parse import unquote
 
-from gossip_grpc.common.platforms.sockets import shut_down_connections
+from gossip_grpc.common.platforms.sockets import shut_down_accepted_connections, shut_down_connections
 
 listening_ports: list[int] = []
 """The gRPC ports of this process's nodes. A host may use one source port for a node and for its application too."""
+
+listening_paths: list[str] = []
+"""The real paths of their Unix sockets."""
+
+
+def close_unix_connections() -> None:
+    """Close all connections to those sockets, because gRPC does not say which of them a call belongs to."""
+    shut_down_accepted_connections(listening_paths)
 
 
 class ConnectionCloser:

@@ -7,7 +7,7 @@ from collections import OrderedDict
 from typing import Any
 from urllib.parse import unquote
 
-from gossip_grpc.node.server.access.closing import ConnectionCloser
+from gossip_grpc.node.server.access.closing import ConnectionCloser, close_unix_connections
 from gossip_grpc.process.runtime.logs import LogRateLimiter, get_logger
 
 LOG_PERIOD, MAX_LOGGED_HOSTS = 60.0, 20
@@ -18,6 +18,37 @@ MAX_UNREAD_CALLS = 20_000
 MAX_STALLED_STREAMS = 2_000
 """The same for grpcio's streams that have ended behind a blocked response. Each is larger, and has waited long."""
 
+MAX_KEPT_BYTES, KEPT_CALL_BYTES = 64 << 20, 32 << 10
+"""The memory of all `KeptCalls`, and that of one without its response."""
+
+
+class KeptCalls:
+    """The dropped calls that grpcio keeps in memory, because they came through a Unix socket.
+
+    Their connections cannot be told from those of other clients. So they stay until they take too much memory, and
+    then all clients of the socket must reconnect.
+    """
+
+    def __init__(self) -> None:
+        self._sizes: dict[Any, int] = {}
+        self._total = 0
+
+    def add(self, caller: Any, size: int) -> None:
+        """Count a call and its unread response until `discard`."""
+        size += KEPT_CALL_BYTES
+        self._sizes[caller] = self._sizes.get(caller, 0) + size  # a pipeline has several responses
+        self._total += size
+        if self._total > MAX_KEPT_BYTES:
+            self._sizes, self._total = {}, 0
+            close_unix_connections()
+
+    def discard(self, caller: Any) -> None:
+        """The call has left memory."""
+        self._total -= self._sizes.pop(caller, 0)
+
+
+kept_calls = KeptCalls()
+
 
 class SlowReaders:
     """Ends the calls that `ResponseBudget` or `UnreadCalls` names."""
@@ -26,7 +57,7 @@ class SlowReaders:
         self._closer = ConnectionCloser(0.0)
         self._limiter = LogRateLimiter(again=LOG_PERIOD, most=MAX_LOGGED_HOSTS)
 
-    def drop_reader(self, caller: Any, peer: str) -> None:
+    def drop_reader(self, caller: Any, peer: str, size: int = 0) -> None:
         """Reset a call. grpc.aio cannot do so, and queues a status behind the response, so its connection is closed.
 
         `peer` was read earlier, because grpcio crashes if a call that has just ended is asked for its peer.
@@ -38,6 +69,8 @@ class SlowReaders:
             get_logger().warning("dropped a slow reader", host=host)
         if hasattr(caller, "reset_call"):
             caller.reset_call()
+        elif peer.startswith("unix:"):
+            kept_calls.add(caller, size)
         else:
             self._closer.close_soon(peer)
 

@@ -22,7 +22,7 @@ from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation, ResponseBudget
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, AdmissionControl
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
-from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls
+from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls, kept_calls
 from gossip_grpc.node.server.methods import Caller, MethodTable, RpcMethod, client_of, serialize, slow_consumer_error
 from gossip_grpc.node.server.transport.statuses import STATUS, status_of
 from gossip_grpc.process.runtime.shared_timeout import SharedTimeout
@@ -163,6 +163,7 @@ class Handlers(grpc.GenericRpcHandler):
         reservation.close()
         self._unread.discard(context)
         self._stalled.discard(context)
+        kept_calls.discard(context)
 
     async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
         """Return the serialized response of a call that has only one."""
