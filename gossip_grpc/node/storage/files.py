@@ -21,7 +21,7 @@ from gossip_grpc.common.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_moun
 from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError, NotNowError
 from gossip_grpc.node.storage import integrity, schema
-from gossip_grpc.node.storage.log_frames import lacks_commits, verify_log
+from gossip_grpc.node.storage.log_frames import has_unusable_header, lacks_commits, verify_log
 from gossip_grpc.node.storage.log_marker import (
     has_frames,
     is_complete_copy,
@@ -362,12 +362,13 @@ def connect_to_read(path: Path) -> sqlite3.Connection:
     log, index = wal_path(path), wal_path(path, "-shm")
     # Without a write-ahead log, no node is running. SQLite would then leave a new log behind, unless it is told that
     # the file is immutable.
-    mode = "mode=ro" if log.exists() else "immutable=1"
-    if log.exists() and index.exists():  # SQLite would rebuild a killed node's index, which `lacks_commits` needs
+    has_log = log.exists() and not has_unusable_header(log)
+    mode = "mode=ro" if has_log else "immutable=1"
+    if has_log and index.exists():  # SQLite would rebuild a killed node's index, which `lacks_commits` needs
         mode += "&readonly_shm=1"
     # SQLite shares the log's index with other processes through a file. A snapshot of a killed node's volume may lack
     # that file and be read-only. No other process uses it then, so SQLite can keep the index in memory.
-    is_exclusive = log.exists() and not index.exists() and not os.access(log.parent, os.W_OK)
+    is_exclusive = has_log and not index.exists() and not os.access(log.parent, os.W_OK)
     uri = f"{sqlite_uri(path)}?{mode}{f'&vfs={SQLITE_VFS_WITHOUT_LOCKS}' if is_exclusive else ''}"
     connection = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=10)
     if is_exclusive:

@@ -19,6 +19,7 @@ from typing import IO
 _HEADER = struct.Struct(">4x4xI4x8s2I")  # the page size, the salt and the checksum
 _FRAME_HEADER = struct.Struct(">4xI8s2I")  # nonzero if the frame ends a commit, the salt and the checksum
 _INDEX_HEADER = struct.Struct("=16xI12x8s8x")  # the number of committed frames, and the salt of their log
+_MAGICS = (b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
 _PAGE_SIZES = [1 << bits for bits in range(9, 17)]
 
 
@@ -54,6 +55,21 @@ def lacks_commits(log: Path, index: Path) -> bool:
         frames = islice(_read_frames(file, header), count) if page_bytes in _PAGE_SIZES else ()
         intact = sum(is_intact for is_intact, _ in frames)
     return intact < count and _read_index(index)[1] == salt  # a running node may have begun the log again
+
+
+def has_unusable_header(log: Path) -> bool:
+    """Whether SQLite skips a log's header, because it is damaged, or a crash came before the first frame.
+
+    Such a log adds nothing to its database. With a read-only index, SQLite retries it for 10 seconds and then fails.
+    """
+    try:
+        with log.open("rb") as file:
+            start = file.read(_HEADER.size + 1)
+    except OSError:  # SQLite reports the cause, unless a node has just stopped
+        return False
+    if len(start) <= _HEADER.size:
+        return len(start) == _HEADER.size
+    return not start.startswith(_MAGICS) or _HEADER.unpack_from(start)[0] not in _PAGE_SIZES
 
 
 def _read_index(index: Path) -> tuple[int, bytes]:

@@ -6,6 +6,7 @@ import sqlite3
 from pathlib import Path
 
 from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage.log_frames import has_unusable_header
 
 MIN_PAGE_BYTES = 512
 """SQLite's smallest page size. The size of every intact database is a multiple of it."""
@@ -30,7 +31,7 @@ def is_without_log(database: Path, log: Path) -> bool:
 
 def has_frames(log: Path) -> bool:
     """Whether a log has any contents. A program that merely looks at a database can leave an empty one."""
-    if not log.is_file():
+    if not log.is_file() or has_unusable_header(log):
         return False
     with log.open("rb") as file:
         start = file.read(_LOG_HEADER_BYTES + MIN_PAGE_BYTES)

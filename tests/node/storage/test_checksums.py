@@ -204,6 +204,33 @@ async def test_a_node_starts_after_a_torn_commit_with_any_index_that_a_crash_can
         assert (await load(arrange(log[:-700], index)))[3] == "earlier"
 
 
+async def test_a_node_starts_after_a_crash_between_the_header_of_its_log_and_the_first_frame(stored):
+    directory = stored / "stopped"
+    database = directory / files.DATABASE
+    files.wal_path(database).write_bytes(files.wal_path(stored / "killed" / files.DATABASE).read_bytes()[:32])
+    files.wal_path(database, "-shm").write_bytes(bytes(32_768))
+    backups.check_directory(directory, config("a").cluster, "a")
+    backups.restore(database, stored / "restored")
+    async with Node(config("a", data_dir=str(directory))) as node:
+        assert (await node.kv.get("key/1")).value == "account 1"
+
+
+@pytest.mark.parametrize("offset", [0, 3, 8])
+async def test_a_log_with_a_damaged_header_is_reported_and_can_be_left_out(stored, offset):
+    database = stored / "killed" / files.DATABASE
+    content = bytearray(files.wal_path(database).read_bytes())
+    content[offset] ^= 0x10
+    files.wal_path(database).write_bytes(content)
+    files.wal_path(database, "-shm").write_bytes(bytes(32_768))
+    with pytest.raises(ConfigError, match="has a wrong checksum"):
+        await load(stored / "killed")
+    with pytest.raises(ConfigError, match="--without-log"):
+        backups.inspect(stored / "killed")
+    with pytest.raises(ConfigError, match="--without-log"):
+        backups.restore(database, stored / "restored")
+    backups.restore(database, stored / "restored", allow_missing_log=True)
+
+
 ROLLBACK = """
 REPLACE INTO records (origin, sequence, kind, area, clock, key, value)
     SELECT origin, sequence, kind, area, clock, key, 'rewritten' FROM records WHERE key = 'key/1';
