@@ -61,11 +61,12 @@ class KubernetesRelease:
         """Replace the access file, and store the token with the CA certificate in the Secret `name`."""
         if not _OBJECT_NAME.fullmatch(name) or name in (*self._tls_secrets, self.access_secret):
             fail(f"{name!r} cannot name the token's Secret; use a --name of a-z, 0-9 and -", code=EXIT_USAGE)
-        self._get_token_secret(name)  # fails before the access file changes
+        self._get_token_secret(name, "nothing was changed")  # fails before the access file changes
         entries = {"token": token.encode(), **self._read_authorities()}
 
         def write_token() -> None:
-            self._write_secret(name, self._get_token_secret(name), entries, {_OWNER_LABEL: self._name})
+            existing = self._get_token_secret(name, "the access file has a new token that no Secret has")
+            self._write_secret(name, existing, entries, {_OWNER_LABEL: self._name})
 
         self._write_access_file(access_text)
         # However the command ends from here on, `token revoke --keep-newest` must not keep a token that no Secret has.
@@ -81,11 +82,11 @@ class KubernetesRelease:
             finally:
                 write_token()
 
-    def _get_token_secret(self, name: str) -> Any:
+    def _get_token_secret(self, name: str, outcome: str) -> Any:
         """Return a token's Secret if it exists, and fail if this release must not replace it."""
         if (existing := self._get_object("secret", name)) and (owner := self._find_other_owner(existing)):
             fail(
-                f"the Secret {name} {owner}, so nothing was changed. Choose another with --secret, or delete it if no "
+                f"the Secret {name} {owner}, so {outcome}. Choose another with --secret, or delete it if no "
                 "application uses it",
                 code=EXIT_USAGE,
             )

@@ -123,6 +123,15 @@ def test_the_newest_token_is_stored_whatever_happens_during_the_wait(objects, mo
     assert ("note" in secret) == (event == "edit")
 
 
+def test_a_secret_that_another_release_takes_during_the_wait_is_reported_with_the_unused_token(objects, monkeypatch):
+    create_token("shop/nodes", "web")
+    (objects / "pods").touch()
+    secret = objects / "secret-web-gossip"
+    monkeypatch.setattr(time, "sleep", lambda _: secret.write_text(secret.read_text().replace('"nodes"', '"staging"')))
+    result = create_token("shop/nodes", "web")
+    assert (result.exit_code, "belongs to staging, so the access file has a new token" in result.stderr) == (2, True)
+
+
 @pytest.mark.parametrize("name", ["SIGINT", "SIGTERM", "SIGHUP"])
 def test_a_signal_after_the_access_file_has_changed_still_stores_the_token(objects, name):
     (objects / "signal").write_text(str(int(getattr(signal, name))))
