@@ -23,6 +23,8 @@ public final class GossipException extends StatusRuntimeException {
       Metadata.Key.of("grpc-status-details-bin", ProtoUtils.metadataMarshaller(com.google.rpc.Status.getDefaultInstance()));
   // A node cannot know that a service is newer than itself, so it suspects a wrong port.
   private static final Pattern UNKNOWN_SERVICE = Pattern.compile("^this port is for clients, .*; (version \\S+ has no method \\S+) there$");
+  // If the last cause of a handler's exception has one of these phrases, Spring assumes that the browser has gone, and responds with 200.
+  private static final Pattern DISCONNECT = Pattern.compile("connection reset|broken pipe", Pattern.CASE_INSENSITIVE);
 
   private final boolean mayHaveTakenEffect;
 
@@ -76,16 +78,25 @@ public final class GossipException extends StatusRuntimeException {
     return mayHaveTakenEffect;
   }
 
+  @Override
+  public String getMessage() {
+    return DISCONNECT.matcher(super.getMessage()).replaceAll(phrase -> phrase.group().replace(' ', '-'));
+  }
+
+  /** The cause, except for a broken connection, which only {@code getStatus().getCause()} returns. */
+  @Override
+  public synchronized Throwable getCause() {
+    Throwable last = findLastCause();
+    return last != null && DISCONNECT.matcher(String.valueOf(last.getMessage())).find() ? null : super.getCause();
+  }
+
   GossipException withEffect(boolean isPossible) {
     return new GossipException(getStatus(), getTrailers(), isPossible);
   }
 
   /** Adds a context and gRPC's underlying cause to the message, which often says only "io exception". */
   GossipException describe(String context) {
-    Throwable cause = getCause();
-    while (cause != null && cause.getCause() != null) {
-      cause = cause.getCause();
-    }
+    Throwable cause = findLastCause();
     String description = String.valueOf(getStatus().getDescription()).lines().findFirst().orElse(""); // Netty appends its internals
     description = UNKNOWN_SERVICE.matcher(description).replaceFirst("the node is too old for this call: $1; upgrade all nodes first");
     String message = context + ": " + description + (cause == null || cause.getMessage() == null ? "" : " (" + cause.getMessage() + ")");
@@ -137,8 +148,16 @@ public final class GossipException extends StatusRuntimeException {
     return findDetail(RetryInfo.class).map(info -> Times.toDuration(info.getRetryDelay())).orElse(Duration.ZERO);
   }
 
+  private Throwable findLastCause() {
+    Throwable cause = getStatus().getCause();
+    while (cause != null && cause.getCause() != null) {
+      cause = cause.getCause();
+    }
+    return cause;
+  }
+
   private boolean hasBadCertificate() {
-    Throwable cause = getCause();
+    Throwable cause = getStatus().getCause();
     while (cause != null && !(cause instanceof CertificateException)) {
       cause = cause.getCause();
     }

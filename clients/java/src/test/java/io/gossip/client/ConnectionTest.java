@@ -20,6 +20,7 @@ import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.ServerSocket;
 import java.time.Duration;
+import java.util.List;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -85,5 +86,27 @@ class ConnectionTest {
     var reset = "RST_STREAM closed stream. HTTP/2 error code: ";
     assertFalse(GossipException.from(Status.UNAVAILABLE.withDescription(reset + "REFUSED_STREAM").asException()).mayHaveTakenEffect());
     assertTrue(GossipException.from(Status.UNAVAILABLE.withDescription(reset + "NO_ERROR").asException()).mayHaveTakenEffect());
+  }
+
+  @Test
+  void springDoesNotTakeALostNodeForADisconnectedBrowser() {
+    for (String problem : List.of("recvAddress(..) failed: Connection reset by peer", "Broken pipe")) {
+      var lost = GossipException.from(Status.UNAVAILABLE.withDescription("io exception").withCause(new IOException(problem)).asException());
+      var outage = new GossipException(Status.UNAVAILABLE, "no node is available: " + problem);
+      var ofStub = lost.getStatus().withCause(lost).asRuntimeException();
+      for (Throwable error : List.of(lost, lost.describe("a:1"), outage, ofStub)) {
+        while (error.getCause() != null) {
+          error = error.getCause();
+        }
+        assertFalse(error.getMessage().matches("(?i).*(connection reset|broken pipe).*"), error.getMessage());
+      }
+      assertTrue(lost.describe("a:1").getMessage().replace('-', ' ').contains(problem));
+    }
+  }
+
+  @Test
+  void otherCausesAreKept() {
+    var cause = new IOException("Connection refused");
+    assertEquals(cause, GossipException.from(Status.UNAVAILABLE.withCause(cause).asException()).describe("a:1").getCause());
   }
 }
