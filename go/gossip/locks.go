@@ -214,7 +214,8 @@ func (h *Hold) check() time.Duration {
 	left := h.timeLeft()
 	if h.loss == nil && (left <= 0 || Reason(h.problem) == "LOCK_LOST" || h.client.ctx.Err() != nil) {
 		cause := cmp.Or(context.Cause(h.client.ctx), h.problem, errors.New("this process was paused, or its renewal got no response"))
-		h.loss = newError(codes.Aborted, "LOCK_LOST", "the lock %q was lost: %v", h.granted.Name, cause)
+		// Callers return this error for all the work under the hold, so it must not deny that work's writes.
+		h.loss = withEffect(newError(codes.Aborted, "LOCK_LOST", "the lock %q was lost: %v", h.granted.Name, cause), true)
 	}
 	loss := h.loss
 	h.mu.Unlock()

@@ -36,4 +36,7 @@ func TestAContextEndsTheWorkButOnlyReleaseFreesTheLock(t *testing.T) {
 	if cause := context.Cause(next.Context()); gossip.Reason(cause) != "LOCK_LOST" || next.Release() != cause {
 		t.Error("after Close:", cause)
 	}
+	if !gossip.MayHaveTakenEffect(next.Release()) {
+		t.Error("the loss denies the write that was made under the hold")
+	}
 }
