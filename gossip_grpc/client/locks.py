@@ -122,6 +122,9 @@ class AsyncHold(_BaseHold):
         self._client = client
         self._tasks: list[asyncio.Task[None]] = []
         self._has_cancelled = False
+        self._creator: asyncio.Task[object] | None = None
+        with suppress(RuntimeError):  # no event loop runs yet
+            self._creator = asyncio.current_task()
 
     async def __aenter__(self) -> Self:
         self._enter_once()
@@ -138,6 +141,8 @@ class AsyncHold(_BaseHold):
     async def _cancel_at_loss(self, renewals: asyncio.Task[None]) -> None:
         while (left := self.seconds_left) and not renewals.done():
             await asyncio.wait([renewals], timeout=min(left, MAX_SLEEP))
+        if self._block is not None and self._block.done():  # `gather` and `wait_for` enter in a task of their own
+            self._block = self._creator
         self._has_cancelled = self._block is not None and self._block.cancel()
 
     async def __aexit__(self, kind: object, *_: object) -> None:

@@ -2,6 +2,7 @@
 
 import asyncio
 import threading
+from contextlib import AsyncExitStack
 
 import grpc
 import pytest
@@ -115,6 +116,30 @@ async def test_a_hold_that_cannot_be_renewed_cancels_its_block_before_the_next_o
     await nodes[0].stop()
     async with nodes[1].lock("leader", wait=DEADLINE):
         assert events == ["stopped"]
+
+
+@pytest.mark.parametrize("names", [["a"], ["a", "b"]], ids=["one", "two"])
+async def test_a_loss_cancels_a_block_whose_holds_were_entered_by_other_tasks(nodes, names):
+    async def work():
+        async with AsyncExitStack() as stack:
+            for hold in await asyncio.gather(*(stack.enter_async_context(nodes[0].lock(n, ttl=5)) for n in names)):
+                await nodes[1].run(release_lock(hold.name, hold.token))
+            await asyncio.sleep(DEADLINE)
+            pytest.fail("the block has outlasted its lock")
+
+    with pytest.raises(LockLostError):
+        await work()
+    assert asyncio.current_task().cancelling() == 0
+
+
+async def test_a_loss_spares_the_creator_of_a_hold_that_another_task_works_under(nodes):
+    async def work(unentered):
+        async with unentered as hold:
+            await nodes[1].run(release_lock("job", hold.token))
+            await asyncio.sleep(DEADLINE)
+
+    await asyncio.wait([task := asyncio.create_task(work(nodes[0].lock("job", ttl=5)))])
+    assert isinstance(task.exception(), LockLostError)
 
 
 async def test_a_lost_hold_does_not_deny_the_write_that_it_has_cancelled(nodes, monkeypatch):
