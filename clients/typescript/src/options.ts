@@ -1,5 +1,6 @@
 // Rejects the input that JavaScript and protobuf would silently ignore: a misspelled `ttl` would make a key permanent.
-import { type DescField, type DescMessage, isMessage } from "@bufbuild/protobuf";
+import { isUint8Array } from "node:util/types";
+import { type DescField, type DescMessage, isMessage, ScalarType } from "@bufbuild/protobuf";
 
 /** Rejects every name but these. An option of another method is unknown too, because it would have no effect. */
 export function checkOptions<T extends object>(options: T, ...known: (keyof T & string)[]): void {
@@ -10,13 +11,14 @@ export function checkOptions<T extends object>(options: T, ...known: (keyof T & 
       throw new TypeError(`the option ${name} is unknown; the options are ${known.join(", ")}`);
 }
 
-/** Rejects an unknown field at any depth, and a value that protobuf would read as another list or as an empty message. */
+/** Rejects an unknown field at any depth, and a value that protobuf would read as another one. */
 export function checkFields(schema: DescMessage, given: unknown): void {
-  if (isMessage(given, schema)) return;
+  const isGenerated = isMessage(given, schema);
   if (!isRecord(given)) throw new TypeError(`${schema.name} must be an object, not ${describeType(given)}`);
   for (const [name, value] of Object.entries(given)) {
     const member = schema.members.find(({ localName }) => localName === name);
     if (!member) {
+      if (isGenerated) continue; // such as $typeName
       const known = schema.members.map(({ localName }) => localName).join(", ");
       throw new TypeError(`the field ${name} is unknown; the fields of ${schema.name} are ${known}`);
     }
@@ -41,9 +43,22 @@ function checkValue(field: DescField, value: unknown): void {
     items = value;
   } else if (field.fieldKind === "map") {
     if (!isRecord(value)) throw new TypeError(`${field.localName} must be an object, not ${describeType(value)}`);
+    for (const key of Object.keys(value)) checkText(field.localName, key);
     items = Object.values(value);
   }
-  if (field.message) for (const item of items) checkFields(field.message, item);
+  for (const item of items) {
+    if (field.message) checkFields(field.message, item);
+    else if (field.scalar === ScalarType.STRING) checkText(field.localName, item);
+    else if (field.scalar === ScalarType.BYTES && !isUint8Array(item) && !Array.isArray(item))
+      throw new TypeError(`${field.localName} must be a Uint8Array, not ${describeType(item)}`);
+  }
+}
+
+/** Protobuf would send "[object Object]" for every object, and U+FFFD for every lone surrogate. */
+function checkText(name: string, text: unknown): void {
+  if (typeof text !== "string") throw new TypeError(`${name} must be a string, not ${describeType(text)}`);
+  if (/\p{Surrogate}/u.test(text))
+    throw new TypeError(`${name} has a lone surrogate, which UTF-8 cannot encode; cut text only between characters`);
 }
 
 /** Unlike `typeof`, this excludes an array, a Map, a Date, an AbortSignal and a promise that was not awaited. */

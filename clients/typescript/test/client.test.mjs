@@ -7,7 +7,7 @@ import { connect, createServer } from "node:net";
 import { Readable } from "node:stream";
 import { after, test } from "node:test";
 import { setTimeout as sleep } from "node:timers/promises";
-import { fromJson } from "@bufbuild/protobuf";
+import { create, fromJson } from "@bufbuild/protobuf";
 import { status } from "@grpc/grpc-js";
 import { Client, Receipt } from "gossip-grpc";
 import { ClusterService } from "gossip-grpc/v1/cluster";
@@ -672,6 +672,37 @@ test("every method rejects an option that it would ignore", async () => {
   registration.close();
   mirror.close();
   await subscription.return();
+});
+
+test("a name or a text is rejected if protobuf would turn it into another", async () => {
+  const [key, half, kv] = ["altered", "🙂".slice(0, 1), client.stub(KeyValueService)];
+  const calls = [
+    [() => client.put(key + half, "v"), /key has a lone surrogate/],
+    [() => client.put(key, half), /text has a lone surrogate/],
+    [() => client.apply({ put: { [key]: "v" }, delete: ["🙂".slice(1)] }), /deletes has a lone surrogate/],
+    [() => client.watch(half).next(), /lone surrogate/],
+    [() => client.mirror(half).ready(), /lone surrogate/],
+    [() => client.subscribe(half).ready(), /lone surrogate/],
+    [
+      () =>
+        client
+          .stub(QueryService)
+          .ask({ name: key, tags: { [half]: "v" } })
+          .next(),
+      /lone surrogate/,
+    ],
+    [() => kv.get(create(KeyValueService.method.get.input, { key: half })), /lone surrogate/],
+    [() => client.put(5, "v"), /key must be a string, not Number/],
+    [() => client.apply({ delete: [undefined] }), /deletes must be a string, not Undefined/],
+    [() => client.add(key, 1, { requestId: {} }), /requestId must be a string, not Object/],
+    [() => client.lock({ id: 1 }, () => client.put(key, "v")), /name must be a string, not Object/],
+    [() => client.watchLock({ id: 1 }).next(), /name must be a string, not Object/],
+    [() => kv.put({ key, value: { kind: { case: "data", value: "text" } } }), /data must be a Uint8Array, not String/],
+  ];
+  for (const [call, message] of calls) await assert.rejects(call, { code: status.INVALID_ARGUMENT, message });
+  assert.equal(await client.get(key), undefined);
+  await client.put(`${key}🙂`, "🙂");
+  assert.equal(await client.get(`${key}🙂`), "🙂");
 });
 
 test("a request is rejected if protobuf would drop or mangle a field", async () => {
