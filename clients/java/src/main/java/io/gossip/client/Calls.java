@@ -79,6 +79,11 @@ final class Calls {
       String problem = method.getBareMethodName() + " acts on one node; create a client with only its address";
       return CompletableFuture.failedFuture(new GossipException(Status.INVALID_ARGUMENT, problem));
     }
+    try {
+      Texts.check(given);
+    } catch (GossipException invalid) {
+      return CompletableFuture.failedFuture(invalid);
+    }
     Q request = given;
     boolean canRepeat = rule == Retry.RETRY_READ_ONLY || rule == Retry.RETRY_IDEMPOTENT || rule == Retry.RETRY_WITH_REQUEST_ID;
     if (rule == Retry.RETRY_WITH_REQUEST_ID) {

@@ -90,6 +90,7 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
   @Override
   @SuppressWarnings("unchecked") // a message's builder builds the same type
   public void sendMessage(Q message) {
+    Texts.check(message);
     Q request = message instanceof Message given ? (Q) Calls.withSession(given, receipt) : message;
     submit(real -> real.sendMessage(request));
   }

@@ -180,6 +180,7 @@ public abstract class ResumingStream implements AutoCloseable {
    */
   final <Q, R extends Message> boolean follow(Link link, Context context, MethodDescriptor<Q, R> method, Q request, Consumer<R> onResponse)
       throws InterruptedException {
+    Texts.check(request);
     BlockingQueue<Runnable> events = new LinkedBlockingQueue<>(); // bounded, because responses are requested one by one
     Runnable completed = () -> {};
     Context previous = context.attach();
