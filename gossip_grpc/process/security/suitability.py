@@ -9,9 +9,10 @@ from math import inf
 
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding
 from cryptography.x509.oid import ExtendedKeyUsageOID, SignatureAlgorithmOID
 
-from gossip_grpc.process.security.chains import find_chain_end, list_signers
+from gossip_grpc.process.security.chains import find_chain_end, list_constraints, list_signers, permits_name
 from gossip_grpc.process.security.client_certificates import UNREADABLE, read_extensions
 from gossip_grpc.process.security.sources import Credentials
 
@@ -37,6 +38,12 @@ def list_flaws(credentials: Credentials, peer_names: Sequence[str]) -> Iterator[
         elif _needs_invalid_issuer(leaf, intermediates, authorities, is_for_peers=bool(peer_names)):
             yield "has an intermediate certificate or a CA that is outside its validity"
     yield from _list_extension_flaws(leaf, peer_names)
+    if peer_names:
+        chain = (each.public_bytes(Encoding.PEM) for each in (leaf, *intermediates))
+        limits = list_constraints(credentials.authorities, *chain)
+        for name in peer_names:
+            if not all(permits_name(each, name) for each in limits):
+                yield f"is from a CA whose name constraints do not permit {name}"
 
 
 def _needs_invalid_issuer(

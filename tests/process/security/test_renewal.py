@@ -11,6 +11,7 @@ from cryptography.x509.oid import ExtendedKeyUsageOID as Purpose
 
 from gossip_grpc import AsyncClient, CertificateFiles, Node
 from gossip_grpc.process.security.cluster_key import new_key
+from tests.process.security import test_withdrawn_certificates as withdrawn
 from tests.process.security.test_security import quick_looks, write  # noqa: F401  a fixture
 from tests.support.nodes import config, until
 
@@ -93,6 +94,36 @@ async def test_a_chain_needs_valid_issuers_but_may_have_expired_spares(tmp_path,
         await until(lambda: node.background.rejected_files or watched.current != before)
         assert "outside its validity" in " ".join((await node.status()).problems)
         write(file, start + issue(**issuers[expired]) + outdated)
+        await until(lambda: watched.current != before)
+
+
+@pytest.mark.parametrize(
+    ("permitted", "excluded", "name"),
+    [
+        ([x509.UniformResourceIdentifier("nodes")], None, "nodes"),
+        ([x509.DNSName(".nodes")], None, "nodes"),
+        (None, [x509.DNSName("a.nodes")], "a.nodes"),
+    ],
+)
+async def test_a_certificate_is_not_loaded_if_its_ca_may_not_issue_its_names(tmp_path, permitted, excluded, name):
+    root = withdrawn.ROOT
+
+    def issue_under(constraints):
+        issued = withdrawn.issue(
+            withdrawn.intermediate(withdrawn.IS_CA, constraints), withdrawn.names("nodes", "a.nodes")
+        )
+        return (issued.chain + issued.key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())).decode()
+
+    fitting = x509.NameConstraints([x509.DNSName("nodes")], None)
+    ca, own = write(tmp_path / "ca.pem", root.pem.decode()), write(tmp_path / "node.pem", issue_under(fitting))
+    async with Node(config(peer_tls_cert=own, peer_tls_key=own, peer_tls_ca=ca, peer_tls_name="nodes")) as node:
+        watched = node.running.certificates.peers
+        before = watched.current
+        write(tmp_path / "node.pem", issue_under(x509.NameConstraints(permitted, excluded)))
+        await until(lambda: node.background.rejected_files or watched.current != before)
+        assert f"name constraints do not permit {name}" in " ".join((await node.status()).problems)
+        assert watched.current == before
+        write(tmp_path / "node.pem", issue_under(fitting))
         await until(lambda: watched.current != before)
 
 
