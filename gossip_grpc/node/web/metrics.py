@@ -260,13 +260,16 @@ class _NodeCollector:
         ages = [(place, one.age) for place, one in found.items()]
         yield _gauge("gossip_unconfirmed_age_seconds", text, ages, "scope")
 
+    def _is_secured(self) -> bool:
+        """Whether to omit what clients have written, such as a lock's name, because a scrape needs no token."""
+        config, has_tls = self._node.config, self._node.certificates.clients is not None
+        return has_tls or bool(config.access_file) or addresses.is_socket(config.client_listen)
+
     def _lock_metrics(self) -> Iterator[Metric]:
         holds = iter_holds(self._node.engine.store, self._node.driver.now())
         text = "The locks that a client holds, for the first ones by name. A secured node leaves `name` empty."
         held = GaugeMetricFamily("gossip_lock_held", text, labels=["name", "client"])
-        # A lock's name is data, like a key, and a scrape needs no token.
-        config, has_tls = self._node.config, self._node.certificates.clients is not None
-        is_secured = has_tls or config.access_file or addresses.is_socket(config.client_listen)
+        is_secured = self._is_secured()
         counts = Counter(("" if is_secured else name, hold.client) for name, hold in holds)
         for labels, count in islice(counts.items(), MAX_LABELLED_SERIES):
             held.add_metric(labels, count)
@@ -305,20 +308,21 @@ class _NodeCollector:
         yield self._maintenance_metric()
 
     def _maintenance_metric(self) -> Metric:
-        text = "For how long an instance, or all instances of a member, have been in maintenance."
+        text = "For how long an instance or a member has been in maintenance. A secured node leaves `reason` empty."
         ages = GaugeMetricFamily(
             "gossip_maintenance_age_seconds", text, labels=["service", "address", "member", "reason"]
         )
-        store = self._node.engine.store
+        store, is_secured = self._node.engine.store, self._is_secured()
         # Equal addresses on several machines have the same labels, and a series must be unique. The oldest one counts.
         found = (order.stored.maintenance for order in read_orders(store).by_key.values())
         latest_first = sorted(islice(found, MAX_LABELLED_SERIES), key=lambda one: -one.start_time.ToMilliseconds())
-        for one in {
-            (one.service, one.address, one.port, one.node_id, one.reason): one for one in latest_first
-        }.values():
+        for (*_, reason), one in {
+            (one.service, one.address, one.port, one.node_id, "" if is_secured else one.reason): one
+            for one in latest_first
+        }.items():
             address = addresses.join(one.address, one.port) if one.service else ""
             age = store.unix_time - one.start_time.ToMilliseconds() / 1000
-            ages.add_metric([one.service, address, one.node_id, one.reason], max(age, 0.0))
+            ages.add_metric([one.service, address, one.node_id, reason], max(age, 0.0))
         return ages
 
     def _gossip_metrics(self) -> Iterator[Metric]:
