@@ -21,6 +21,7 @@ _FRAME_HEADER = struct.Struct(">4xI8s2I")  # nonzero if the frame ends a commit,
 _INDEX_HEADER = struct.Struct("=16xI12x8s8x")  # the number of committed frames, and the salt of their log
 _MAGICS = (b"\x37\x7f\x06\x82", b"\x37\x7f\x06\x83")
 _PAGE_SIZES = [1 << bits for bits in range(9, 17)]
+_SECTOR_BYTES = 512
 
 
 def verify_log(log: Path) -> None:
@@ -86,12 +87,17 @@ def _read_index(index: Path) -> tuple[int, bytes]:
 def _read_frames(file: IO[bytes], header: bytes) -> Iterator[tuple[bool, bool]]:
     """Yield for each frame whether it is an intact successor of the previous one, and whether it ends a commit."""
     page_bytes, salt, *previous = _HEADER.unpack(header)
+    is_within_commit = False  # whether the previous frame is intact, and does not end its commit
     while len(frame := file.read(_FRAME_HEADER.size + page_bytes)) == _FRAME_HEADER.size + page_bytes:
         pages_after_commit, frame_salt, *checksum = _FRAME_HEADER.unpack_from(frame)
         content = frame[:8] + frame[_FRAME_HEADER.size :]
         # SQLite reuses the file, and frames with another salt are left from before a checkpoint.
-        yield frame_salt == salt and _extend_checksum(previous, content, header) == checksum, pages_after_commit > 0
-        previous = checksum
+        is_intact = frame_salt == salt and _extend_checksum(previous, content, header) == checksum
+        # A power failure can tear a header that spans two sectors, so that it begins like the frame that it replaces.
+        spans_sectors = 0 < (len(frame) - file.tell()) % _SECTOR_BYTES < _FRAME_HEADER.size
+        may_be_torn = spans_sectors and not (is_intact or is_within_commit)
+        yield is_intact, pages_after_commit > 0 and not may_be_torn
+        previous, is_within_commit = checksum, is_intact and not pages_after_commit
 
 
 def _extend_checksum(checksum: list[int], content: bytes, header: bytes) -> list[int]:

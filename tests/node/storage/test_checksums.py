@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import time
 from contextlib import closing
+from itertools import pairwise
 
 import pytest
 
@@ -118,6 +119,37 @@ async def test_a_commit_that_a_crash_has_cut_short_is_no_damage(stored):
     for torn in (content[:-700], content[:-1_500] + bytes(300) + content[-1_200:], bytes(4_096), b""):
         log.write_bytes(torn)
         log_frames.verify_log(log)
+
+
+def list_commits_in_a_reused_log(directory, skipped):
+    """Return the log before and after each commit of four pages. They replace frames that all ended a commit."""
+    log, states = directory / "reused.db-wal", []
+    with closing(sqlite3.connect(directory / "reused.db", isolation_level=None)) as connection:
+        connection.executescript("PRAGMA page_size = 1024; PRAGMA journal_mode = WAL; PRAGMA synchronous = OFF")
+        connection.execute("CREATE TABLE pages AS SELECT randomblob(900) AS value FROM (VALUES (1), (2), (3), (4))")
+        for count in (70, skipped):
+            connection.execute("PRAGMA wal_checkpoint").fetchall()
+            for _ in range(count):
+                connection.execute("UPDATE pages SET value = randomblob(900) WHERE rowid = 1")
+        for _ in range(17):
+            states.append(log.read_bytes())
+            connection.execute("UPDATE pages SET value = randomblob(900)")
+    return list(pairwise(states))
+
+
+@pytest.mark.parametrize("skipped", [1, 2, 3, 4])
+def test_a_lost_sector_is_damage_only_if_a_later_commit_follows(tmp_path, skipped):
+    log, commits = tmp_path / "log", list_commits_in_a_reused_log(tmp_path, skipped)
+    for before, after in commits:
+        for start in range(0, len(after), 512):
+            if (lost := before[start : start + 512]) != after[start : start + 512]:
+                log.write_bytes(after[:start] + lost + after[start + 512 :])
+                log_frames.verify_log(log)
+    for number, (_, after) in enumerate(commits[1:], start=1):
+        end = 32 + (skipped + 4 * number) * (24 + 1024)  # of the previous commit
+        log.write_bytes(after[: end - 8] + bytes(8) + after[end:])
+        with pytest.raises(ValueError, match="wrong checksum"):
+            log_frames.verify_log(log)
 
 
 @pytest.fixture
