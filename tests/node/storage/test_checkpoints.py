@@ -9,9 +9,9 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import backups, schema, writer
+from gossip_grpc.node.storage import backups, checkpoints, schema, writer
 from gossip_grpc.node.storage.log_marker import has_log_marker
-from tests.support.nodes import config
+from tests.support.nodes import config, copy_running_directory
 
 
 async def test_the_marker_lasts_until_an_older_release_starts_on_the_database(tmp_path, monkeypatch):
@@ -103,3 +103,19 @@ async def test_a_node_does_not_start_with_the_log_of_a_later_copy(tmp_path):
         shutil.copytree(source, killed)
     shutil.copytree(saved, killed, dirs_exist_ok=True)
     await expect_a_foreign_log(killed, "Monday")
+
+
+async def test_a_node_starts_after_a_kill_while_a_reader_has_held_its_checkpoints_back(tmp_path, monkeypatch):
+    monkeypatch.setattr(checkpoints, "CHECKPOINT_BYTES", 1)
+    source, killed = tmp_path / "source", tmp_path / "killed"
+    async with Node(config(node_id="a", data_dir=str(source))) as node:
+        await asyncio.sleep(0.01)
+        await node.kv.put("k", "Monday")
+        with closing(sqlite3.connect(source / "state.db", isolation_level=None)) as reader:
+            reader.execute("BEGIN")
+            has_log_marker(reader)
+            await asyncio.sleep(0.01)
+            await node.kv.put("k", "Tuesday")
+            copy_running_directory(source, killed)
+    async with Node(config(node_id="a", data_dir=str(killed))) as node:
+        assert (await node.kv.get("k")).value == "Tuesday"
