@@ -9,6 +9,7 @@ from __future__ import annotations
 import asyncio
 import threading
 from collections.abc import Iterable
+from contextlib import suppress
 from contextvars import ContextVar
 from operator import itemgetter
 from weakref import WeakKeyDictionary
@@ -125,6 +126,40 @@ class UnconfirmedEvents:
             log.summarize(without=",".join(map(str, Session.from_message(request.session).events)))
 
 
+class Bystanders:
+    """The threads and tasks that were running when a loss was reported. Like `WriteLog`, it needs no lock.
+
+    Any of them may have left its writes to `asyncio.gather` or to a thread pool, and then its own log lacks them. So
+    each keeps the lost writes, until one of its waits has reported a loss and a write has followed.
+    """
+
+    def __init__(self) -> None:
+        self._logs: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
+        self._told: WeakKeyDictionary[object, None] = WeakKeyDictionary()
+        self._has_shared = False  # since the last write
+
+    def on_loss_reported(self, lost: str, writes: Session) -> None:
+        """Record a report to the current caller, before the client drops those of its writes that are lost."""
+        if not self._has_shared and _drop_lost(writes, lost) != writes:
+            loop = _find_loop()
+            for caller in (*threading.enumerate(), *(asyncio.all_tasks(loop) if loop else ())):
+                self._logs.setdefault(caller, WriteLog()).add(writes)
+            self._has_shared = True
+        self._told[_find_caller()] = None
+
+    def on_write(self) -> None:
+        """Release the callers that have had a report."""
+        self._has_shared = False
+        while self._told:
+            with suppress(KeyError):  # another thread has taken the last one
+                self._logs.pop(self._told.popitem()[0], None)
+
+    def summarize(self) -> Session:
+        """Return the writes that the current caller keeps."""
+        log = self._logs.get(_find_caller())
+        return log.summarize() if log else Session()
+
+
 class OwnWrites:
     """The writes of one client, and separately those of each thread or task that uses it.
 
@@ -135,6 +170,7 @@ class OwnWrites:
         self.unconfirmed = UnconfirmedEvents()
         self._all = WriteLog()
         self._by_caller: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
+        self._bystanders = Bystanders()
 
     def add(self, token: Session) -> None:
         """Add the token of a write that the current thread or task has made."""
@@ -146,6 +182,7 @@ class OwnWrites:
         self.unconfirmed.add(token)
         self._all.add(token)
         self._find_callers_log().add(token)
+        self._bystanders.on_write()
         if report := _last_report.get():  # `gather` and `wait_for` repeat a caller's writes in new tasks
             owner, log, lost = report
             if owner is self:
@@ -153,6 +190,7 @@ class OwnWrites:
 
     def on_loss_reported(self, lost: str) -> None:
         """Record `metadata["lost"]` of an error that a wait of the current thread or task raises."""
+        self._bystanders.on_loss_reported(lost, self._all.summarize())
         self._all.on_loss_reported(lost)
         log = self._find_callers_log()
         log.on_loss_reported(lost)
@@ -160,17 +198,26 @@ class OwnWrites:
 
     def build_token(self, session: Session) -> Session:
         """Return the token for a wait of the current thread or task, which also covers a session."""
-        tokens = (self._all.summarize(), self._find_callers_log().summarize(), session)
+        logs = (self._all.summarize(), self._find_callers_log().summarize(), self._bystanders.summarize())
+        tokens = (*logs, session)
         _, complete = join((), (end for token in tokens for end in token.complete))
         dots = tuple(dict.fromkeys(dot for token in tokens for dot in token.dots))
         # The logs have all events of the session, and more exactly.
-        events = join_events((*tokens[0].events, *tokens[1].events), MAX_EVENT_GAPS)
+        events = join_events((one for log in logs for one in log.events), MAX_EVENT_GAPS)
         return Session(session.clock, dots[-MAX_ENTRIES:], complete, events)
 
     def _find_callers_log(self) -> WriteLog:
-        loop = asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
-        caller = (loop and asyncio.current_task(loop)) or threading.current_thread()
+        caller = _find_caller()
         return self._by_caller.get(caller) or self._by_caller.setdefault(caller, WriteLog())
+
+
+def _find_loop() -> asyncio.AbstractEventLoop | None:
+    return asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
+
+
+def _find_caller() -> object:
+    loop = _find_loop()
+    return (loop and asyncio.current_task(loop)) or threading.current_thread()
 
 
 def _find_demand(request: ClusterServiceWaitForCopiesRequest) -> Demand:

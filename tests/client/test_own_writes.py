@@ -64,6 +64,20 @@ async def test_a_caller_can_repeat_a_lost_write_in_a_task_that_it_starts_after_t
     assert list_sequences(own) == ([100_001, 100_003], [])
 
 
+def test_a_thread_that_has_written_through_a_pool_keeps_a_loss_until_it_is_told_and_a_write_follows():
+    own = OwnWrites()
+    with ThreadPoolExecutor(1) as writer, ThreadPoolExecutor(1) as other:
+        for lost, later in ((5, 100_001), (100_002, 200_001)):
+            writer.submit(write, own, lost).result()
+            other.submit(own.on_loss_reported, f"a/1:{lost}").result()
+            other.submit(write, own, later).result()
+            own.on_loss_reported(f"a/1:{lost}")
+            assert lost in list_sequences(own)[0]
+            writer.submit(write, own, later + 10_000).result()
+            assert lost not in list_sequences(own)[0]
+            assert lost not in other.submit(list_sequences, own).result()[0]
+
+
 def publish(own, *ranges):
     for first, last in ranges:
         own.add(Session(1, (Dot(NODE, last),), (), (EventRange(NODE, first, last),)))

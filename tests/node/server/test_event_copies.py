@@ -99,6 +99,28 @@ async def test_an_event_that_expires_in_an_outage_is_lost_until_the_caller_write
         assert await list_copies(caller) == ["b"]
 
 
+@pytest.mark.parametrize("kind", ["client", "embedded"])
+async def test_each_task_that_has_written_through_gather_is_told_of_a_loss_once(pair, client, kind):
+    caller = pair.nodes["a"] if kind == "embedded" else client
+    turn = asyncio.Lock()
+
+    async def handle_request():
+        await asyncio.gather(caller.event.publish("orders", "1"))
+        await published.wait()
+        async with turn:
+            await assert_lost(caller)
+            await assert_lost(caller)
+            await asyncio.gather(caller.event.publish("orders", "1"))
+            assert await list_copies(caller) == ["b"]
+
+    published = asyncio.Barrier(4)
+    async with turn, pair.outage_of_b():
+        requests = [asyncio.create_task(handle_request()) for _ in range(3)]
+        await published.wait()
+    await asyncio.gather(*requests)
+    assert await asyncio.create_task(list_copies(caller)) == ["b"]
+
+
 async def test_an_event_is_lost_in_a_restart_of_its_node_and_no_later_restart_hides_that(pair, client):
     await pair.nodes["b"].stop()
     token = await client.event.publish("orders", "1")
@@ -191,3 +213,7 @@ def test_a_blocking_node_reports_an_event_that_no_member_has_received():
                 a.wait_for_copies(timeout=CALL_TIMEOUT)
             a.event.publish("orders", "1")
             assert a.wait_for_copies(timeout=CALL_TIMEOUT)
+        wait_until(lambda: not len(a._node.engine.store.events))  # noqa: SLF001
+        with BlockingNode(config("c", a)):  # it lacks the event, which needs no second confirmation
+            wait_until(lambda: "c" in [member.node_id for member in a.members()])
+            assert [copy.node_id for copy in a.wait_for_copies(timeout=CALL_TIMEOUT)] == ["c"]
