@@ -203,6 +203,8 @@ async def test_a_ca_cannot_issue_a_forbidden_name_in_a_field_of_another_kind(eng
         assert await can_write(excluding, uri("id://x/a.example"))
         assert await can_write(ROOT, x509.RFC822Name("a@b.example"), "CN=admin.example")
         assert not await can_write(excluding, x509.RFC822Name("a@b.example"), "CN=admin.example")
+        assert not await can_write(excluding, x509.RFC822Name("a@b.example"), "CN=a.example")
+        assert not await can_write(ROOT, uri("admin.example"))
         assert not await can_write(excluding, uri("admin.example"))
         assert not await can_write(intermediate(IS_CA, CONSTRAINT), dns("id://x/a.example"))
 
