@@ -705,6 +705,11 @@ test("a name or a text is rejected if protobuf would turn it into another", asyn
   assert.equal(await client.get(`${key}🙂`), "🙂");
 });
 
+test("an amount is rejected unless it is an integer", async () => {
+  for (const amount of ["", [], true, 1.5]) await assert.rejects(client.add("amounts", amount), /must be an integer/);
+  assert.equal(await client.add("amounts", -2n), -2n);
+});
+
 test("a request is rejected if protobuf would drop or mangle a field", async () => {
   const [key, value] = ["mangled", { kind: { case: "text", value: "v" } }];
   const [kv, instance] = [client.stub(KeyValueService), { service: key, port: 80 }];
