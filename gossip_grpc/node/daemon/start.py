@@ -19,7 +19,7 @@ from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.daemon.signals import capture_signals
 from gossip_grpc.process.config import load
 from gossip_grpc.process.config.node_settings import SETTINGS, Switch, defaults
-from gossip_grpc.process.config.rules import AddressList, Choice, PrefixList, Tags, expand_home
+from gossip_grpc.process.config.rules import AddressList, Choice, NameList, PrefixList, Tags, expand_home
 
 CONFIG_ERROR_EXIT_CODE = 2
 """The exit code for an invalid configuration."""
@@ -38,7 +38,7 @@ def takes_value(name: str) -> bool:
 
 def is_repeatable(name: str) -> bool:
     """Whether a setting's flag can be repeated to build a list."""
-    return isinstance(SETTINGS[name].rule, AddressList | PrefixList | Tags)
+    return isinstance(SETTINGS[name].rule, AddressList | NameList | PrefixList | Tags)
 
 
 def read_flags(args: Sequence[str]) -> tuple[dict[str, Any], bool]:

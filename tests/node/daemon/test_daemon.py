@@ -349,6 +349,10 @@ def test_other_arguments_are_left_to_click(line: str) -> None:
     assert not read_flags(line.split())[1]
 
 
+def test_a_repeated_flag_names_all_voters() -> None:
+    assert read_flags(["--initial-voters", "a", "--initial-voters", "b,c"]) == ({"initial_voters": ("a", "b,c")}, True)
+
+
 async def test_a_running_node_has_imported_neither_click_nor_rich_nor_a_client() -> None:
     telling = (
         "import atexit, sys, gossip_grpc.cli; atexit.register(lambda: print(*sys.modules)); gossip_grpc.cli.main()"
