@@ -52,6 +52,15 @@ async def prepare(site: Site) -> Machine:
     return machine
 
 
+async def pass_vote(old: Machine, new: Machine) -> None:
+    """Replace the only voter of a site."""
+    for machine in (new, old):
+        settings = machine.path(CONFIG)
+        settings.write_text(re.sub("initial_voters = .*", f'initial_voters = ["{new.name}"]', settings.read_text()))
+        await machine.run("systemctl restart gossip-grpc")
+    await new.run("gossip-grpc health --wait-for-vote 2m")
+
+
 async def ask(machine: Machine, command: str) -> Any:
     return json.loads(await machine.run(f"gossip-grpc {command} --output json"))
 
@@ -133,6 +142,9 @@ async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_gui
     five = await prepare(site)
     await follow(five, "cluster-changes.md", "Adding a node")
     await one.run("gossip-grpc kv put farewell goodbye")
+    with pytest.raises(AssertionError, match="it is the last voter"):
+        await follow(one, "cluster-changes.md", "Removing a node")
+    await pass_vote(one, five)
     await follow(one, "cluster-changes.md", "Removing a node")
     await wait_for_members(five, {1: "left", 5: "alive"})
 
