@@ -195,10 +195,11 @@ class GuardedCommand:
             for pid in parents:
                 with suppress(OSError):
                     group_of[pid] = os.getpgid(pid)
+            group_of = {pid: group for pid, group in group_of.items() if group != os.getpgrp()}
         own = {self._guard.pid, *self._groups}
         members = [pid for pid, group in group_of.items() if group in own or group in self._condemned]
         found = {group_of[pid] for pid in _list_family(members, parents) if pid in group_of}
-        return found - own - {group_of.get(os.getpid(), 0)}
+        return found - own
 
     def _has_mark(self, pid: int) -> bool:
         return bool(self._mark) and self._mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
