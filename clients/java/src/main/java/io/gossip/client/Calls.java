@@ -54,7 +54,7 @@ final class Calls {
       var result = start(method, request, CallOptions.DEFAULT.withDeadline(deadline), context, receipt);
       // In the common ForkJoinPool, the future's own wait would run other tasks inside this call, with the caller's locks held.
       var ended = new Semaphore(0);
-      var unused = result.whenComplete((response, error) -> ended.release());
+      var _ = result.whenComplete((_, _) -> ended.release());
       try {
         ended.acquire();
         return result.join();
@@ -129,7 +129,7 @@ final class Calls {
     if (request.hasField(field)) {
       return request;
     }
-    long seconds = Math.min(Math.max(deadline.timeRemaining(SECONDS), 0) + 1, 9999);
+    long seconds = Math.clamp(deadline.timeRemaining(SECONDS) + 1, 1, 9999);
     return request.toBuilder().setField(field, "~" + seconds + "~" + UUID.randomUUID().toString().replace("-", "")).build();
   }
 }

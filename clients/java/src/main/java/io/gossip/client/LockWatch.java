@@ -25,7 +25,7 @@ public final class LockWatch extends ResumingStream {
 
   /** Returns a request that the node answers once the lock no longer has this token, or after some time. */
   static LockServiceGetLockRequest describePoll(String name, long token, long millis) {
-    var wait = Duration.ofMillis(Math.max(Math.min(millis, MAX_POLL_MILLIS), 1));
+    var wait = Duration.ofMillis(Math.clamp(millis, 1, MAX_POLL_MILLIS));
     return LockServiceGetLockRequest.newBuilder().setName(name).setAfterToken(token).setWait(Times.toMessage(wait)).build();
   }
 

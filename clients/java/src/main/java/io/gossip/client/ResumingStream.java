@@ -216,7 +216,7 @@ public abstract class ResumingStream implements AutoCloseable {
     try {
       while (!link.inUse.isCancelled() && !isOutdated()) {
         Runnable event = events.poll(1, SECONDS);
-        if (event == completed) {
+        if (completed.equals(event)) {
           return true;
         } else if (event == null) {
           onIdle();

@@ -29,7 +29,7 @@ final class UpdateQueues {
   }
 
   synchronized Turn joinQueue(String key) {
-    var turn = new Turn(key, queues.computeIfAbsent(key, unused -> new LinkedHashSet<>()));
+    var turn = new Turn(key, queues.computeIfAbsent(key, _ -> new LinkedHashSet<>()));
     turn.queue.add(turn);
     turn.queue.iterator().next().due.countDown();
     return turn;
