@@ -72,7 +72,7 @@ def test_a_shaded_jar_runs_with_protobuf_4_or_names_the_remedy(tmp_path):
 
     oldest = re.search(r"with (4[.\d]+) or newer", (ROOT / "docs/java.md").read_text())[1]
     artifact = f"-Dartifact=com.google.protobuf:protobuf-java:{oldest}"
-    run_build(tmp_path, *MAVEN, "org.apache.maven.plugins:maven-dependency-plugin:3.8.1:copy", artifact)
+    run_build(tmp_path, *MAVEN, "org.apache.maven.plugins:maven-dependency-plugin:3.11.0:copy", artifact)
     [runtime] = tmp_path.glob("target/dependency/*.jar")
     assert read_output(tmp_path, *JAVA, "-cp", f"{runtime}:target/app.jar", "App") == ["value 4"]
 

@@ -83,7 +83,7 @@ public class Contract {
   /** Returns the words of a call's result, or null for a stream. */
   static String run(GossipClient client, String verb, List<String> arguments, Consumer<String> emit, Consumer<GossipException> fail)
       throws InterruptedException {
-    String name = arguments.get(0);
+    String name = arguments.getFirst();
     switch (verb) {
       case "get": return client.get(name).orElse("");
       case "put": client.put(name, arguments.get(1)); return "";
@@ -128,7 +128,7 @@ public class Contract {
           return old.orElse("") + arguments.get(1) + ",";
         });
         return String.valueOf(attempts[0]);
-      case "nest": client.update(name, old -> old.orElseGet(() -> client.update(name, unused -> "inner")) + ",outer"); return "";
+      case "nest": client.update(name, old -> old.orElseGet(() -> client.update(name, _ -> "inner")) + ",outer"); return "";
       case "list": return client.list(name).map(Entry::getKey).collect(joining(" "));
       case "counter": return String.valueOf(client.getCounter(name));
       case "drain": registrations.get(arguments.get(2)).drain(Duration.ZERO); return "";
@@ -187,7 +187,7 @@ public class Contract {
       }
       return text.orElse("") + "+";
     };
-    var unused = ttl.equals("-") ? client.update(key, change) : client.update(key, change, parseSeconds(ttl));
+    var _ = ttl.equals("-") ? client.update(key, change) : client.update(key, change, parseSeconds(ttl));
     emit.accept("written");
   }
 

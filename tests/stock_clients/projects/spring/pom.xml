@@ -3,25 +3,18 @@
   <parent>
     <groupId>org.springframework.boot</groupId>
     <artifactId>spring-boot-starter-parent</artifactId>
-    <version>3.5.6</version>
+    <version>4.2.0</version>
   </parent>
   <artifactId>spring</artifactId>
-  <!-- The oldest supported grpc-java. Spring Boot 4.1.0 imposes it on an application. -->
-  <dependencyManagement>
-    <dependencies>
-      <dependency>
-        <groupId>io.grpc</groupId>
-        <artifactId>grpc-bom</artifactId>
-        <version>1.80.0</version>
-        <type>pom</type>
-        <scope>import</scope>
-      </dependency>
-    </dependencies>
-  </dependencyManagement>
+  <properties>
+    <java.version>25</java.version>
+    <!-- The oldest supported grpc-java. Spring Boot 4.1.0 imposes it on an application. -->
+    <grpc-java.version>1.80.0</grpc-java.version>
+  </properties>
   <dependencies>
     <dependency>
       <groupId>org.springframework.boot</groupId>
-      <artifactId>spring-boot-starter-json</artifactId>
+      <artifactId>spring-boot-starter-jackson</artifactId>
     </dependency>
     <!-- As an application with its own gRPC services has it. -->
     <dependency>

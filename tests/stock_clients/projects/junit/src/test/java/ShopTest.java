@@ -14,7 +14,7 @@ class ShopTest {
         "--peer-listen", "127.0.0.1:0", "--client-listen", "127.0.0.1:0").start();
     var log = new Scanner(node.getErrorStream());
     address = log.findAll("\"client_address\": \"(.+?)\"").findFirst().orElseThrow().group(1);
-    new Thread(() -> log.forEachRemaining(word -> {})).start(); // a full pipe would block the node
+    new Thread(() -> log.forEachRemaining(_ -> {})).start(); // a full pipe would block the node
   }
 
   @AfterEach

@@ -1,6 +1,5 @@
 package shop;
 
-import com.fasterxml.jackson.databind.ObjectMapper;
 import io.gossip.client.*;
 import io.gossip.v1.*;
 import io.grpc.*;
@@ -9,6 +8,7 @@ import org.springframework.boot.CommandLineRunner;
 import org.springframework.boot.SpringApplication;
 import org.springframework.boot.autoconfigure.SpringBootApplication;
 import org.springframework.context.annotation.Bean;
+import tools.jackson.databind.ObjectMapper;
 
 @SpringBootApplication
 public class App {
@@ -21,7 +21,7 @@ public class App {
 
   @Bean
   CommandLineRunner recipes(GossipClient client, ObjectMapper json) {
-    return arguments -> {
+    return _ -> {
       // RECIPES
 
       var entry = KeyValueServiceGrpc.newBlockingStub(channel).get(KeyValueServiceGetRequest.newBuilder().setKey("orders/7").build()).getEntry();
