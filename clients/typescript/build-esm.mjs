@@ -5,5 +5,5 @@ import { execSync } from "node:child_process";
 import { rmSync, writeFileSync } from "node:fs";
 
 rmSync("dist/esm", { recursive: true, force: true });
-execSync("tsc --module es2022 --moduleResolution bundler --noCheck --outDir dist/esm", { stdio: "inherit" });
+execSync("tsc --module esnext --moduleResolution bundler --noCheck --outDir dist/esm", { stdio: "inherit" });
 writeFileSync("dist/esm/package.json", '{ "type": "module" }\n');

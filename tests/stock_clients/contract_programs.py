@@ -74,7 +74,7 @@ def build_program(language, directory, sources=SOURCES, java_class="Contract"):
         (directory / "package.json").write_text('{"type": "module"}')
         run_build(library, "npm", "pack", "--silent", "--ignore-scripts", "--pack-destination", directory)
         run_build(directory, "npm", "install", "--silent", "--prefer-offline", *directory.glob("*.tgz"))
-        options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2022"]
+        options = ["--strict", "--skipLibCheck", "--module", "nodenext", "--target", "es2026"]
         run_build(
             directory, library / "node_modules/.bin/tsc", *options, shutil.copy(sources / "program.ts", directory)
         )

@@ -102,7 +102,7 @@ function readDetails(bytes: Buffer | string | undefined): Facts {
 function readFields(message: Uint8Array = new Uint8Array()) {
   const bytes: Uint8Array[][] = [];
   const numbers: number[] = [];
-  for (const reader = new BinaryReader(message); reader.pos < reader.len; ) {
+  for (const reader = new BinaryReader(message); reader.pos < reader.len;) {
     const [field, type] = reader.tag();
     if (type === WireType.LengthDelimited) bytes[field] = [...(bytes[field] ?? []), reader.bytes()];
     else if (type === WireType.Varint) numbers[field] = Number(reader.int64());

@@ -113,7 +113,7 @@ export async function* watchService(
   })();
   ended.catch(() => {}).finally(() => scope.abort());
   try {
-    for (let seen = 0; ; ) {
+    for (let seen = 0; ;) {
       await instances.changes.until(() => instances.version !== seen, scope.signal);
       if (scope.signal.aborted) return await ended;
       seen = instances.version;

@@ -227,7 +227,7 @@ async function acquire(connection: Connection, claim: Claim, options: LockOption
     wasHeld = true;
   }
 
-  for (let hasWarned = false; ; ) {
+  for (let hasWarned = false; ;) {
     const age = startStopwatch();
     try {
       const granted = await call(connection, LockService.method.lock, request, { signal }).then(
@@ -256,7 +256,7 @@ export async function* watchLock(
   name: string,
   signal: AbortSignal,
 ): AsyncGenerator<LockInfo | undefined> {
-  for (let token: number | undefined; !signal.aborted && !connection.closed.aborted; ) {
+  for (let token: number | undefined; !signal.aborted && !connection.closed.aborted;) {
     let found: LockInfo | undefined;
     try {
       found = await awaitChange(connection, name, token ?? 0, token === undefined ? 0 : MAX_POLL, signal);

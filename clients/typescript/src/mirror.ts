@@ -44,7 +44,7 @@ export class Mirror {
   get entries(): ReadonlyMap<string, Value> {
     const [entries, now] = [this.#readEntries(), Date.now()];
     const expired = [...entries.expiries.keys()].filter((key) => entries.hasExpired(key, now));
-    return expired.length ? new Map([...entries].filter(([key]) => !entries.hasExpired(key, now))) : entries;
+    return expired.length ? new Map(entries.entries().filter(([key]) => !entries.hasExpired(key, now))) : entries;
   }
 
   /** Whether changes may be missing: the mirror is loading or closed, or its node is down or out of sync. */
@@ -92,7 +92,7 @@ export class Mirror {
   }
 
   async *#followChanges(signal: AbortSignal): AsyncGenerator<this> {
-    for (let seen = -1, wasStale = true; ; ) {
+    for (let seen = -1, wasStale = true; ;) {
       const hasChanged = () => this.#replica.entries && (this.#version !== seen || this.isStale !== wasStale);
       const waiting = createScope(signal, this.#scope.signal);
       await this.#changes.until(hasChanged, waiting.signal);

@@ -97,7 +97,7 @@ export class Replica {
     this.entries = after;
     this.#newer.clear();
     this.#adopted.clear();
-    const keys = [...after.keys(), ...[...before.keys()].filter((key) => !after.has(key))];
+    const keys = [...after.keys(), ...before.keys().filter((key) => !after.has(key))];
     return keys
       .filter((key) => !isSameValue(before.get(key), after.get(key)))
       .map((key) => ({ key, value: after.get(key) }));

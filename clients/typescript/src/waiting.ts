@@ -44,18 +44,14 @@ function abortChildren(this: AbortSignal): void {
   for (const scope of children.get(this) ?? []) scope.abort(this.reason);
 }
 
-/**
- * A controller that also aborts with any of its parents. Abort it when the work is done, which removes its listeners.
- * `AbortSignal.any` would leak memory in a long-lived parent on Node.js 20.
- */
+/** A controller that also aborts with any of its parents. Abort it after the work, which removes its listeners. */
 export function createScope(...parents: (AbortSignal | undefined)[]): AbortController {
   const scope = new AbortController();
   for (const parent of parents) {
     if (!parent) continue;
     if (parent.aborted) scope.abort(parent.reason);
     if (scope.signal.aborted) break;
-    const siblings = children.get(parent) ?? new Set();
-    children.set(parent, siblings.add(scope));
+    const siblings = children.getOrInsertComputed(parent, () => new Set()).add(scope);
     parent.addEventListener("abort", abortChildren);
     scope.signal.addEventListener("abort", () => {
       siblings.delete(scope);
