@@ -109,7 +109,7 @@ func (s *addressSource) refresh(ctx context.Context, shuffle bool) error {
 		}
 	}
 	if len(found) == 0 {
-		if cause := (*net.DNSError)(nil); errors.As(err, &cause) { // its own text always names the system's DNS server
+		if cause, ok := errors.AsType[*net.DNSError](err); ok { // its own text always names the system's DNS server
 			return fmt.Errorf("cannot resolve %s: %s", cause.Name, cause.Err)
 		}
 		return err

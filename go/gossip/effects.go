@@ -11,7 +11,7 @@ import (
 // MayHaveTakenEffect reports whether a call that has failed may have changed data. If it returns false, the call is safe
 // to make again. The exception is PutMany, whose earlier batches stay written.
 func MayHaveTakenEffect(err error) bool {
-	if failure := (*callError)(nil); errors.As(err, &failure) {
+	if failure, ok := errors.AsType[*callError](err); ok {
 		return failure.mayHaveTakenEffect
 	}
 	switch Reason(err) {

@@ -30,15 +30,13 @@ func TestUpdatesAtTwoNodesLoseNothing(t *testing.T) {
 	clients := []*gossip.Client{connect(t, first.Address), connect(t, second.Address)}
 	var writers sync.WaitGroup
 	for _, client := range clients {
-		writers.Add(1)
-		go func() {
-			defer writers.Done()
+		writers.Go(func() {
 			for range 20 {
 				if _, err := client.Update(bounded(t), "stock", addOne); err != nil {
 					t.Error(err)
 				}
 			}
-		}()
+		})
 	}
 	writers.Wait()
 	last := must(clients[0].Update(bounded(t), "stock", addOne))
@@ -136,16 +134,14 @@ func TestSlowFunctionsThatDeclineToWriteRunConcurrently(t *testing.T) {
 	var running, overlaps atomic.Int64
 	var updates sync.WaitGroup
 	for range 10 {
-		updates.Add(1)
-		go func() {
-			defer updates.Done()
+		updates.Go(func() {
 			_, _ = client.Update(ctx, "stock", func(*gossipv1.Entry) (*gossipv1.Value, error) {
 				overlaps.Add(running.Add(1) - 1)
 				defer running.Add(-1)
 				time.Sleep(300 * time.Millisecond)
 				return nil, errors.New("sold out")
 			})
-		}()
+		})
 	}
 	if updates.Wait(); overlaps.Load() == 0 {
 		t.Fatal("each function has waited for the previous one")

@@ -111,7 +111,7 @@ func (r *rumors) LocalState(bool) []byte {
 }
 
 func (r *rumors) MergeRemoteState(state []byte, _ bool) {
-	for _, key := range bytes.Fields(state) {
+	for key := range bytes.FieldsSeq(state) {
 		r.NotifyMsg(key)
 	}
 }
