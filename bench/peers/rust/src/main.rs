@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use chitchat::transport::UdpTransport;
-use chitchat::{spawn_chitchat, ChitchatConfig, ChitchatId, FailureDetectorConfig};
+use chitchat::{ChitchatConfig, ChitchatId, FailureDetectorConfig, ProtocolVersion, spawn_chitchat};
 use tokio::io::{AsyncBufReadExt, BufReader};
 
 #[tokio::main]
@@ -25,6 +25,7 @@ async fn main() {
         marked_for_deletion_grace_period: Duration::from_secs(3600),
         catchup_callback: None,
         extra_liveness_predicate: None,
+        protocol_version: ProtocolVersion::V1,
     };
     let server = spawn_chitchat(config, Vec::new(), &UdpTransport).await.expect("a free port"); // ends when dropped
     let node = server.chitchat();
@@ -37,7 +38,7 @@ async fn main() {
     tokio::spawn(async move {
         let mut known = BTreeSet::new();
         while live.changed().await.is_ok() {
-            let now: BTreeSet<String> = live.borrow().keys().map(|id| id.node_id.clone()).collect();
+            let now: BTreeSet<String> = live.borrow().keys().map(|id| id.node_id.to_string()).collect();
             now.difference(&known).for_each(|one| println!("up {one}"));
             known.difference(&now).for_each(|one| println!("dead {one}"));
             known = now;
