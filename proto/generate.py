@@ -3,8 +3,7 @@
 `--descriptors FILE` writes the schema itself, with its comments, for scripts/docs/schema.py.
 
 Needs nothing but the standard library: the pinned generator (requirements.txt beside this file) is installed into
-a virtual environment of its own, .cache/generator, the first time and whenever a pin changes. That environment needs
-one of `GENERATOR_PYTHONS`.
+a virtual environment of its own, .cache/generator, the first time and whenever a pin changes.
 """
 
 import argparse
@@ -12,7 +11,6 @@ import fcntl
 import hashlib
 import os
 import re
-import shutil
 import subprocess
 import sys
 import tempfile
@@ -26,9 +24,6 @@ GENERATOR = CACHE / "generator"
 PACKAGE = "gossip_grpc.gen"
 TARGET = ROOT / "gossip_grpc" / "gen"
 SERVICE_CONFIG = SCHEMA / "service_config.json"
-
-GENERATOR_PYTHONS = ("python3.13", "python3.12", "python3.11")
-"""The pinned grpcio-tools has wheels only for these. On a newer Python, pip would compile all of gRPC."""
 
 # protoc writes modules that expect the schema's root on sys.path. Only names of modules are to change: `gossip.v1`
 # alone, as in a full method name, is the schema's package and stays.
@@ -45,15 +40,11 @@ def main() -> int:
     what.add_argument("--descriptors", metavar="FILE", help="write the schema with its comments (FileDescriptorSet)")
     arguments = parser.parse_args()
     check = arguments.check
-    base_python = find_python()
-    if base_python is None:
-        print(f"The stub generator needs one of these on PATH: {', '.join(GENERATOR_PYTHONS)}.", file=sys.stderr)
-        return 2
     try:
         if arguments.descriptors:
-            describe(ensure_generator(base_python), arguments.descriptors)
+            describe(ensure_generator(), arguments.descriptors)
             return 0
-        wanted = generate(ensure_generator(base_python))
+        wanted = generate(ensure_generator())
     except subprocess.CalledProcessError as error:
         print(f"proto/generate.py: the generator failed with exit status {error.returncode}", file=sys.stderr)
         return 2
@@ -70,18 +61,7 @@ def main() -> int:
     return 0
 
 
-def find_python() -> str | None:
-    """Returns a Python that can run the pinned generator, preferring the current one."""
-    if f"python3.{sys.version_info.minor}" in GENERATOR_PYTHONS:
-        return sys.executable
-    for path in filter(None, map(shutil.which, GENERATOR_PYTHONS)):
-        # A pyenv shim exists even if its version is inactive, and Debian packages ensurepip separately.
-        if subprocess.run([path, "-c", "import ensurepip"], check=False, capture_output=True).returncode == 0:
-            return path
-    return None
-
-
-def ensure_generator(base_python: str) -> Path:
+def ensure_generator() -> Path:
     """Returns the Python of the generator's environment, after making it if it is missing or has other pins."""
     python = GENERATOR / "bin" / "python"
     stamp = GENERATOR / "stamp"
@@ -91,7 +71,7 @@ def ensure_generator(base_python: str) -> Path:
         fcntl.flock(lock, fcntl.LOCK_EX)  # tests and make may both want it made
         if python.exists() and stamp.exists() and stamp.read_text() == wanted:
             return python
-        subprocess.run([base_python, "-m", "venv", "--clear", str(GENERATOR)], check=True)
+        subprocess.run([sys.executable, "-m", "venv", "--clear", str(GENERATOR)], check=True)
         pip = [str(python), "-m", "pip", "install", "--quiet", "--disable-pip-version-check", "--only-binary=:all:"]
         subprocess.run([*pip, "--requirement", str(REQUIREMENTS)], check=True, stdout=sys.stderr)
         stamp.write_text(wanted)

@@ -185,15 +185,6 @@ def grpcurl() -> str:
 
 
 @pytest.fixture(scope="session")
-def stub_generator() -> None:
-    """Skip the test if no installed Python can run the pinned stub generator, or fail in CI."""
-    from proto import generate  # noqa: PLC0415  it cannot be imported on Windows
-
-    if generate.find_python() is None:
-        skip_or_fail(f"the stub generator needs one of {', '.join(generate.GENERATOR_PYTHONS)}")
-
-
-@pytest.fixture(scope="session")
 def networks_possible() -> None:
     """Skip the test if network namespaces are unavailable, or fail in CI."""
     reason = networks.missing()

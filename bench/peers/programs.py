@@ -66,10 +66,10 @@ def chitchat() -> list[str]:
 
 
 def aiocluster() -> list[str]:
-    """The command that runs an aiocluster node, which needs a newer Python than this package."""
+    """The command that runs an aiocluster node."""
     uv, python = _tool("uv"), BUILD / "aiocluster" / "bin" / "python"
     if not python.exists():
-        _run(uv, "venv", "--python", ">=3.13", BUILD / "aiocluster", cwd=ROOT)
+        _run(uv, "venv", "--python", sys.executable, BUILD / "aiocluster", cwd=ROOT)
     _run(uv, "pip", "install", "--python", python, AIOCLUSTER, cwd=ROOT)
     return [str(python), str(HERE / "aiocluster_node.py")]
 

@@ -59,13 +59,13 @@ def tree(tmp_path: Path) -> Path:
 # Generated tables
 
 
-@pytest.mark.usefixtures("stub_generator")
+@pytest.mark.real
 def test_the_generated_tables_are_fresh() -> None:
     done = generate(ROOT, "--check")
     assert done.returncode == 0, done.stderr
 
 
-@pytest.mark.usefixtures("stub_generator")
+@pytest.mark.real
 def test_a_changed_schema_comment_makes_its_page_stale_until_it_is_regenerated(tree: Path) -> None:
     schema = tree / "proto" / "gossip" / "v1" / "kv.proto"
     schema.write_text(schema.read_text().replace("// Reads one key.", "// Fetches one key."))
@@ -77,7 +77,7 @@ def test_a_changed_schema_comment_makes_its_page_stale_until_it_is_regenerated(t
     assert "| `Get` | Fetches one key. | " in (tree / "docs" / "api.md").read_text()
 
 
-@pytest.mark.usefixtures("stub_generator")
+@pytest.mark.real
 def test_a_comment_that_is_missing_or_names_an_unknown_setting_is_rejected(tree: Path) -> None:
     with (tree / "proto" / "gossip" / "v1" / "common.proto").open("a") as schema:
         schema.write("\n// At most `max_bare_bytes`.\nmessage Added {\n  string bare = 1;\n}\n")

@@ -10,7 +10,6 @@ from pathlib import Path
 
 import pytest
 
-from proto import generate
 from tests.conftest import skip_or_fail
 
 ROOT = Path(__file__).resolve().parents[2]
@@ -29,7 +28,7 @@ def copy_of_the_tree(directory: Path) -> Path:
     return directory
 
 
-@pytest.mark.usefixtures("stub_generator")
+@pytest.mark.real
 def test_committed_stubs_match_the_schema() -> None:
     done = check(ROOT)
     assert done.returncode == 0, done.stderr
@@ -42,7 +41,7 @@ def test_committed_go_stubs_match_the_schema() -> None:
     subprocess.run([ROOT / "proto" / "generate-go", "--check"], check=True, timeout=900)
 
 
-@pytest.mark.usefixtures("stub_generator")
+@pytest.mark.real
 def test_stale_missing_and_orphaned_stubs_are_told_apart(tmp_path: Path) -> None:
     assert check(ROOT).returncode == 0  # makes the generator that the copy shares
     root = copy_of_the_tree(tmp_path)
@@ -63,22 +62,3 @@ def test_stale_missing_and_orphaned_stubs_are_told_apart(tmp_path: Path) -> None
         "missing: gossip_grpc/gen/gossip/v1/peer_pb2.py",
         "The stubs in gossip_grpc/gen do not match proto/: run `make proto` and commit.",
     ]
-
-
-def test_the_generator_falls_back_to_a_working_python_on_path(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(generate, "GENERATOR_PYTHONS", ("missing", "inactive", "working"))
-    monkeypatch.setenv("PATH", str(tmp_path))
-    for name, exit_code in (("inactive", 1), ("working", 0)):
-        assert generate.find_python() is None
-        (tmp_path / name).write_text(f"#!/bin/sh\nexit {exit_code}\n")
-        (tmp_path / name).chmod(0o755)
-    assert generate.find_python() == str(tmp_path / "working")
-
-
-def test_the_generator_reports_a_missing_python(
-    monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
-) -> None:
-    monkeypatch.setattr(generate, "GENERATOR_PYTHONS", ("python3.0",))
-    monkeypatch.setattr(sys, "argv", ["generate.py", "--check"])
-    assert generate.main() == 2
-    assert capsys.readouterr().err == "The stub generator needs one of these on PATH: python3.0.\n"

@@ -17,7 +17,7 @@ MARKS = ("soak", "browser", "long", "real")
 FIXTURE_MARKS = {
     # Chromium aborts its requests when the host's addresses change, so it must not run beside network namespaces.
     "browser": "browser",
-    **dict.fromkeys(("as_first", "grpcurl", "networks_possible", "small_disk", "stub_generator"), "real"),
+    **dict.fromkeys(("as_first", "grpcurl", "networks_possible", "small_disk"), "real"),
 }
 """The fixtures that need root or other programs, and the mark that each implies."""
 

@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _MemberStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MemberStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MemberStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MemberStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MEMBER_STATUS_UNSPECIFIED: _MemberStatus.ValueType  # 0
     """Never sent."""
     MEMBER_STATUS_ALIVE: _MemberStatus.ValueType  # 1
@@ -52,14 +52,14 @@ MEMBER_STATUS_DEAD: MemberStatus.ValueType  # 3
 """The member has two accusers that are not accused themselves, or has been SUSPECT for too long."""
 MEMBER_STATUS_LEFT: MemberStatus.ValueType  # 4
 """The member has left gracefully."""
-global___MemberStatus = MemberStatus
+Global___MemberStatus: _TypeAlias = MemberStatus  # noqa: Y015
 
 class _MonitorPhase:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MonitorPhaseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MonitorPhase.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MonitorPhaseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MonitorPhase.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MONITOR_PHASE_UNSPECIFIED: _MonitorPhase.ValueType  # 0
     """Never sent."""
     MONITOR_PHASE_LISTENING: _MonitorPhase.ValueType  # 1
@@ -84,14 +84,14 @@ MONITOR_PHASE_ASKING: MonitorPhase.ValueType  # 3
 """The direct probe is unanswered, so the monitor has asked other nodes for indirect probes."""
 MONITOR_PHASE_ACCUSING: MonitorPhase.ValueType  # 4
 """All probes failed, so the monitor accuses the member."""
-global___MonitorPhase = MonitorPhase
+Global___MonitorPhase: _TypeAlias = MonitorPhase  # noqa: Y015
 
 class _MemberEventKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _MemberEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_MemberEventKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _MemberEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberEventKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     MEMBER_EVENT_KIND_UNSPECIFIED: _MemberEventKind.ValueType  # 0
     """Never sent."""
     MEMBER_EVENT_KIND_RESET: _MemberEventKind.ValueType  # 1
@@ -148,166 +148,177 @@ MEMBER_EVENT_KIND_SYNC: MemberEventKind.ValueType  # 30
 """The node's sync status has changed, or the node is still SYNCING. Sent only with `report_sync`. Has only `sync`,
 `cause` and, after CURRENT, `resume_token`.
 """
-global___MemberEventKind = MemberEventKind
+Global___MemberEventKind: _TypeAlias = MemberEventKind  # noqa: Y015
 
-@typing.final
-class Member(google.protobuf.message.Message):
+@_typing.final
+class Member(_message.Message):
     """One member of the cluster."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class TagsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class TagsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    INCARNATION_FIELD_NUMBER: builtins.int
-    PEER_ADDRESS_FIELD_NUMBER: builtins.int
-    CLIENT_ADDRESS_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    TAGS_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    REACHABLE_FIELD_NUMBER: builtins.int
-    PHI_FIELD_NUMBER: builtins.int
-    STATUS_AGE_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    FIRST_INCARNATION_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    REACHABLE_FIELD_NUMBER: _builtins.int
+    PHI_FIELD_NUMBER: _builtins.int
+    STATUS_AGE_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    FIRST_INCARNATION_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The node's stable ID."""
-    generation: builtins.int
+    generation: _builtins.int
     """The node's generation (see `Origin`)."""
-    incarnation: builtins.int
+    incarnation: _builtins.int
     """The version of the member's own record within its generation, from 1. The member increments it to refute
     accusations.
     """
-    peer_address: builtins.str
+    peer_address: _builtins.str
     """The address for peers, HOST:PORT."""
-    client_address: builtins.str
+    client_address: _builtins.str
     """The address for clients, HOST:PORT."""
-    zone: builtins.str
+    zone: _builtins.str
     """Its zone. Empty if it has none."""
-    version: builtins.str
+    version: _builtins.str
     """The version of gossip-grpc that it runs."""
-    status: global___MemberStatus.ValueType
+    status: Global___MemberStatus.ValueType
     """The member's status, as the connected node sees it."""
-    reachable: builtins.bool
+    reachable: _builtins.bool
     """Whether the connected node can reach the member. False after two consecutive unanswered calls, until the member
     responds or calls. Always true for the connected node itself.
     """
-    phi: builtins.float
+    phi: _builtins.float
     """The phi accrual suspicion level: a live member is this late with a probability of 1 in 10^phi. Absent unless the
     connected node monitors the member.
     """
-    cause: builtins.str
+    cause: _builtins.str
     """A human-readable cause of this status."""
-    first_incarnation: builtins.int
+    first_incarnation: _builtins.int
     """The incarnation with which the member's process started, so a higher one shows a restart. 0 if it is unknown."""
-    @property
-    def tags(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags."""
 
-    @property
-    def status_age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def status_age(self) -> _duration_pb2.Duration:
         """How long the member has had this status on the connected node."""
 
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        generation: builtins.int = ...,
-        incarnation: builtins.int = ...,
-        peer_address: builtins.str = ...,
-        client_address: builtins.str = ...,
-        zone: builtins.str = ...,
-        tags: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        version: builtins.str = ...,
-        status: global___MemberStatus.ValueType = ...,
-        reachable: builtins.bool = ...,
-        phi: builtins.float | None = ...,
-        status_age: google.protobuf.duration_pb2.Duration | None = ...,
-        cause: builtins.str = ...,
-        first_incarnation: builtins.int = ...,
+        node_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        incarnation: _builtins.int = ...,
+        peer_address: _builtins.str = ...,
+        client_address: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        tags: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        version: _builtins.str = ...,
+        status: Global___MemberStatus.ValueType = ...,
+        reachable: _builtins.bool = ...,
+        phi: _builtins.float | None = ...,
+        status_age: _duration_pb2.Duration | None = ...,
+        cause: _builtins.str = ...,
+        first_incarnation: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_phi", b"_phi", "phi", b"phi", "status_age", b"status_age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_phi", b"_phi", "cause", b"cause", "client_address", b"client_address", "first_incarnation", b"first_incarnation", "generation", b"generation", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "phi", b"phi", "reachable", b"reachable", "status", b"status", "status_age", b"status_age", "tags", b"tags", "version", b"version", "zone", b"zone"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_phi", b"_phi"]) -> typing.Literal["phi"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_phi", b"_phi", "phi", b"phi", "status_age", b"status_age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_phi", b"_phi", "cause", b"cause", "client_address", b"client_address", "first_incarnation", b"first_incarnation", "generation", b"generation", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "phi", b"phi", "reachable", b"reachable", "status", b"status", "status_age", b"status_age", "tags", b"tags", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__phi: _TypeAlias = _typing.Literal["phi"]  # noqa: Y015
+    _WhichOneofArgType__phi: _TypeAlias = _typing.Literal["_phi", b"_phi"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__phi) -> _WhichOneofReturnType__phi | None: ...
 
-global___Member = Member
+Global___Member: _TypeAlias = Member  # noqa: Y015
 
-@typing.final
-class MonitorView(google.protobuf.message.Message):
+@_typing.final
+class MonitorView(_message.Message):
     """A monitor's heartbeat statistics for a member. They are local to the monitor, and never replicated."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PHI_FIELD_NUMBER: builtins.int
-    HEARTBEAT_INTERVAL_FIELD_NUMBER: builtins.int
-    HEARTBEAT_DEVIATION_FIELD_NUMBER: builtins.int
-    HEARTBEAT_AGE_FIELD_NUMBER: builtins.int
-    HEARTBEATS_FIELD_NUMBER: builtins.int
-    PHASE_FIELD_NUMBER: builtins.int
-    phi: builtins.float
+    PHI_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_INTERVAL_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_DEVIATION_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_AGE_FIELD_NUMBER: _builtins.int
+    HEARTBEATS_FIELD_NUMBER: _builtins.int
+    PHASE_FIELD_NUMBER: _builtins.int
+    phi: _builtins.float
     """The suspicion level: a live member is this late with a probability of 1 in 10^phi."""
-    heartbeats: builtins.int
+    heartbeats: _builtins.int
     """Heartbeats received since it has been monitored."""
-    phase: global___MonitorPhase.ValueType
+    phase: Global___MonitorPhase.ValueType
     """The monitor's phase for this member."""
-    @property
-    def heartbeat_interval(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def heartbeat_interval(self) -> _duration_pb2.Duration:
         """Mean time between its heartbeats."""
 
-    @property
-    def heartbeat_deviation(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def heartbeat_deviation(self) -> _duration_pb2.Duration:
         """The standard deviation of that interval as used for phi, which is never below a fixed minimum."""
 
-    @property
-    def heartbeat_age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def heartbeat_age(self) -> _duration_pb2.Duration:
         """Time since its last heartbeat. Absent before the first."""
 
     def __init__(
         self,
         *,
-        phi: builtins.float = ...,
-        heartbeat_interval: google.protobuf.duration_pb2.Duration | None = ...,
-        heartbeat_deviation: google.protobuf.duration_pb2.Duration | None = ...,
-        heartbeat_age: google.protobuf.duration_pb2.Duration | None = ...,
-        heartbeats: builtins.int = ...,
-        phase: global___MonitorPhase.ValueType = ...,
+        phi: _builtins.float = ...,
+        heartbeat_interval: _duration_pb2.Duration | None = ...,
+        heartbeat_deviation: _duration_pb2.Duration | None = ...,
+        heartbeat_age: _duration_pb2.Duration | None = ...,
+        heartbeats: _builtins.int = ...,
+        phase: Global___MonitorPhase.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["heartbeat_age", b"heartbeat_age", "heartbeat_deviation", b"heartbeat_deviation", "heartbeat_interval", b"heartbeat_interval"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["heartbeat_age", b"heartbeat_age", "heartbeat_deviation", b"heartbeat_deviation", "heartbeat_interval", b"heartbeat_interval", "heartbeats", b"heartbeats", "phase", b"phase", "phi", b"phi"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["heartbeat_age", b"heartbeat_age", "heartbeat_deviation", b"heartbeat_deviation", "heartbeat_interval", b"heartbeat_interval"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["heartbeat_age", b"heartbeat_age", "heartbeat_deviation", b"heartbeat_deviation", "heartbeat_interval", b"heartbeat_interval", "heartbeats", b"heartbeats", "phase", b"phase", "phi", b"phi"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MonitorView = MonitorView
+Global___MonitorView: _TypeAlias = MonitorView  # noqa: Y015
 
-@typing.final
-class Monitor(google.protobuf.message.Message):
+@_typing.final
+class Monitor(_message.Message):
     """A monitor of a member."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    CLIENT_ADDRESS_FIELD_NUMBER: builtins.int
-    VIEW_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
+    VIEW_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The monitor's node ID."""
-    client_address: builtins.str
+    client_address: _builtins.str
     """The monitor's address for clients, HOST:PORT."""
-    @property
-    def view(self) -> global___MonitorView:
+    @_builtins.property
+    def view(self) -> Global___MonitorView:
         """The monitor's heartbeat statistics. Absent unless the monitor is the connected node; query each monitor for its
         own.
         """
@@ -315,564 +326,605 @@ class Monitor(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        client_address: builtins.str = ...,
-        view: global___MonitorView | None = ...,
+        node_id: _builtins.str = ...,
+        client_address: _builtins.str = ...,
+        view: Global___MonitorView | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["view", b"view"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["client_address", b"client_address", "node_id", b"node_id", "view", b"view"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["view", b"view"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["client_address", b"client_address", "node_id", b"node_id", "view", b"view"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Monitor = Monitor
+Global___Monitor: _TypeAlias = Monitor  # noqa: Y015
 
-@typing.final
-class MemberAccusation(google.protobuf.message.Message):
+@_typing.final
+class MemberAccusation(_message.Message):
     """A suspicion: a monitor's report that it cannot reach a member."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCUSER_FIELD_NUMBER: builtins.int
-    ACCUSE_TIME_FIELD_NUMBER: builtins.int
-    AGE_FIELD_NUMBER: builtins.int
-    PHI_FIELD_NUMBER: builtins.int
-    INCARNATION_FIELD_NUMBER: builtins.int
-    accuser: builtins.str
+    ACCUSER_FIELD_NUMBER: _builtins.int
+    ACCUSE_TIME_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    PHI_FIELD_NUMBER: _builtins.int
+    INCARNATION_FIELD_NUMBER: _builtins.int
+    accuser: _builtins.str
     """The node ID of the monitor."""
-    phi: builtins.float
+    phi: _builtins.float
     """The accuser's phi at that time."""
-    incarnation: builtins.int
+    incarnation: _builtins.int
     """The accused incarnation. A later incarnation refutes the accusation."""
-    @property
-    def accuse_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def accuse_time(self) -> _timestamp_pb2.Timestamp:
         """When it was made, by the accuser's clock, in whole milliseconds."""
 
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration:
         """Time since then, by the connected node's clock. Negative if that clock is behind."""
 
     def __init__(
         self,
         *,
-        accuser: builtins.str = ...,
-        accuse_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
-        phi: builtins.float = ...,
-        incarnation: builtins.int = ...,
+        accuser: _builtins.str = ...,
+        accuse_time: _timestamp_pb2.Timestamp | None = ...,
+        age: _duration_pb2.Duration | None = ...,
+        phi: _builtins.float = ...,
+        incarnation: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["accuse_time", b"accuse_time", "age", b"age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accuse_time", b"accuse_time", "accuser", b"accuser", "age", b"age", "incarnation", b"incarnation", "phi", b"phi"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["accuse_time", b"accuse_time", "age", b"age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accuse_time", b"accuse_time", "accuser", b"accuser", "age", b"age", "incarnation", b"incarnation", "phi", b"phi"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MemberAccusation = MemberAccusation
+Global___MemberAccusation: _TypeAlias = MemberAccusation  # noqa: Y015
 
-@typing.final
-class GossipCounters(google.protobuf.message.Message):
+@_typing.final
+class GossipCounters(_message.Message):
     """Monotonic counters of the node's gossip since it started. Some may stay 0 if a later version changes the protocol."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class RepairsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class RepairsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    ROUNDS_FIELD_NUMBER: builtins.int
-    ROUNDS_AGREED_FIELD_NUMBER: builtins.int
-    ROUNDS_FAILED_FIELD_NUMBER: builtins.int
-    PUSHES_SENT_FIELD_NUMBER: builtins.int
-    PUSHES_RECEIVED_FIELD_NUMBER: builtins.int
-    PULLS_SENT_FIELD_NUMBER: builtins.int
-    PULLS_RECEIVED_FIELD_NUMBER: builtins.int
-    HEARTBEATS_SENT_FIELD_NUMBER: builtins.int
-    HEARTBEATS_RECEIVED_FIELD_NUMBER: builtins.int
-    BYTES_SENT_FIELD_NUMBER: builtins.int
-    BYTES_RECEIVED_FIELD_NUMBER: builtins.int
-    RECORDS_MERGED_FIELD_NUMBER: builtins.int
-    RECORDS_IGNORED_FIELD_NUMBER: builtins.int
-    FULL_SYNCS_FIELD_NUMBER: builtins.int
-    BACKSTOP_HEALS_FIELD_NUMBER: builtins.int
-    REFUSED_FIELD_NUMBER: builtins.int
-    EXPIRED_FIELD_NUMBER: builtins.int
-    PURGED_FIELD_NUMBER: builtins.int
-    RECEIPTS_EVICTED_FIELD_NUMBER: builtins.int
-    RECORDS_SENT_FIELD_NUMBER: builtins.int
-    REPAIRS_FIELD_NUMBER: builtins.int
-    WRITES_DISCARDED_FIELD_NUMBER: builtins.int
-    rounds: builtins.int
+    ROUNDS_FIELD_NUMBER: _builtins.int
+    ROUNDS_AGREED_FIELD_NUMBER: _builtins.int
+    ROUNDS_FAILED_FIELD_NUMBER: _builtins.int
+    PUSHES_SENT_FIELD_NUMBER: _builtins.int
+    PUSHES_RECEIVED_FIELD_NUMBER: _builtins.int
+    PULLS_SENT_FIELD_NUMBER: _builtins.int
+    PULLS_RECEIVED_FIELD_NUMBER: _builtins.int
+    HEARTBEATS_SENT_FIELD_NUMBER: _builtins.int
+    HEARTBEATS_RECEIVED_FIELD_NUMBER: _builtins.int
+    BYTES_SENT_FIELD_NUMBER: _builtins.int
+    BYTES_RECEIVED_FIELD_NUMBER: _builtins.int
+    RECORDS_MERGED_FIELD_NUMBER: _builtins.int
+    RECORDS_IGNORED_FIELD_NUMBER: _builtins.int
+    FULL_SYNCS_FIELD_NUMBER: _builtins.int
+    BACKSTOP_HEALS_FIELD_NUMBER: _builtins.int
+    REFUSED_FIELD_NUMBER: _builtins.int
+    EXPIRED_FIELD_NUMBER: _builtins.int
+    PURGED_FIELD_NUMBER: _builtins.int
+    RECEIPTS_EVICTED_FIELD_NUMBER: _builtins.int
+    RECORDS_SENT_FIELD_NUMBER: _builtins.int
+    REPAIRS_FIELD_NUMBER: _builtins.int
+    WRITES_DISCARDED_FIELD_NUMBER: _builtins.int
+    rounds: _builtins.int
     """Anti-entropy rounds started."""
-    rounds_agreed: builtins.int
+    rounds_agreed: _builtins.int
     """Rounds that ended immediately, because the digest hashes matched."""
-    rounds_failed: builtins.int
+    rounds_failed: _builtins.int
     """Rounds that failed, because the peer was unreachable or rejected the call."""
-    pushes_sent: builtins.int
+    pushes_sent: _builtins.int
     """Push messages sent."""
-    pushes_received: builtins.int
+    pushes_received: _builtins.int
     """Push messages received."""
-    pulls_sent: builtins.int
+    pulls_sent: _builtins.int
     """Pull requests sent."""
-    pulls_received: builtins.int
+    pulls_received: _builtins.int
     """Pull requests received."""
-    heartbeats_sent: builtins.int
+    heartbeats_sent: _builtins.int
     """Heartbeats sent to monitors."""
-    heartbeats_received: builtins.int
+    heartbeats_received: _builtins.int
     """Heartbeats received from members that this node monitors."""
-    bytes_sent: builtins.int
+    bytes_sent: _builtins.int
     """Bytes of protobuf messages sent to peers, requests and responses."""
-    bytes_received: builtins.int
+    bytes_received: _builtins.int
     """Bytes of protobuf messages received from peers, requests and responses."""
-    records_merged: builtins.int
+    records_merged: _builtins.int
     """Received records that were new to this node."""
-    records_ignored: builtins.int
+    records_ignored: _builtins.int
     """Received records that this node already had."""
-    full_syncs: builtins.int
+    full_syncs: _builtins.int
     """Full syncs received, which transfer the whole state instead of a delta."""
-    backstop_heals: builtins.int
+    backstop_heals: _builtins.int
     """Checksum repairs between two nodes that had seen the same writes but held different records. If above 0, check the
     log.
     """
-    refused: builtins.int
+    refused: _builtins.int
     """Peer messages that were rejected as malformed, or for their cluster or protocol version."""
-    expired: builtins.int
+    expired: _builtins.int
     """Values that have expired, and node-bound values whose node is permanently gone."""
-    purged: builtins.int
+    purged: _builtins.int
     """Tombstones purged after their retention."""
-    receipts_evicted: builtins.int
+    receipts_evicted: _builtins.int
     """Deduplication receipts that were evicted early, because there were more than 100,000. A retry of such an increment
     counts twice.
     """
-    records_sent: builtins.int
+    records_sent: _builtins.int
     """Records broadcast to neighbours, counting every copy."""
-    writes_discarded: builtins.int
+    writes_discarded: _builtins.int
     """Writes of keys, received from other nodes, that lost to a concurrent write of this node with another value."""
-    @property
-    def repairs(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def repairs(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Checksum repairs that this node has received, by its own defect: `missing` or `older` records, or `nothing`."""
 
     def __init__(
         self,
         *,
-        rounds: builtins.int = ...,
-        rounds_agreed: builtins.int = ...,
-        rounds_failed: builtins.int = ...,
-        pushes_sent: builtins.int = ...,
-        pushes_received: builtins.int = ...,
-        pulls_sent: builtins.int = ...,
-        pulls_received: builtins.int = ...,
-        heartbeats_sent: builtins.int = ...,
-        heartbeats_received: builtins.int = ...,
-        bytes_sent: builtins.int = ...,
-        bytes_received: builtins.int = ...,
-        records_merged: builtins.int = ...,
-        records_ignored: builtins.int = ...,
-        full_syncs: builtins.int = ...,
-        backstop_heals: builtins.int = ...,
-        refused: builtins.int = ...,
-        expired: builtins.int = ...,
-        purged: builtins.int = ...,
-        receipts_evicted: builtins.int = ...,
-        records_sent: builtins.int = ...,
-        repairs: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        writes_discarded: builtins.int = ...,
+        rounds: _builtins.int = ...,
+        rounds_agreed: _builtins.int = ...,
+        rounds_failed: _builtins.int = ...,
+        pushes_sent: _builtins.int = ...,
+        pushes_received: _builtins.int = ...,
+        pulls_sent: _builtins.int = ...,
+        pulls_received: _builtins.int = ...,
+        heartbeats_sent: _builtins.int = ...,
+        heartbeats_received: _builtins.int = ...,
+        bytes_sent: _builtins.int = ...,
+        bytes_received: _builtins.int = ...,
+        records_merged: _builtins.int = ...,
+        records_ignored: _builtins.int = ...,
+        full_syncs: _builtins.int = ...,
+        backstop_heals: _builtins.int = ...,
+        refused: _builtins.int = ...,
+        expired: _builtins.int = ...,
+        purged: _builtins.int = ...,
+        receipts_evicted: _builtins.int = ...,
+        records_sent: _builtins.int = ...,
+        repairs: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        writes_discarded: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["backstop_heals", b"backstop_heals", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "expired", b"expired", "full_syncs", b"full_syncs", "heartbeats_received", b"heartbeats_received", "heartbeats_sent", b"heartbeats_sent", "pulls_received", b"pulls_received", "pulls_sent", b"pulls_sent", "purged", b"purged", "pushes_received", b"pushes_received", "pushes_sent", b"pushes_sent", "receipts_evicted", b"receipts_evicted", "records_ignored", b"records_ignored", "records_merged", b"records_merged", "records_sent", b"records_sent", "refused", b"refused", "repairs", b"repairs", "rounds", b"rounds", "rounds_agreed", b"rounds_agreed", "rounds_failed", b"rounds_failed", "writes_discarded", b"writes_discarded"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["backstop_heals", b"backstop_heals", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "expired", b"expired", "full_syncs", b"full_syncs", "heartbeats_received", b"heartbeats_received", "heartbeats_sent", b"heartbeats_sent", "pulls_received", b"pulls_received", "pulls_sent", b"pulls_sent", "purged", b"purged", "pushes_received", b"pushes_received", "pushes_sent", b"pushes_sent", "receipts_evicted", b"receipts_evicted", "records_ignored", b"records_ignored", "records_merged", b"records_merged", "records_sent", b"records_sent", "refused", b"refused", "repairs", b"repairs", "rounds", b"rounds", "rounds_agreed", b"rounds_agreed", "rounds_failed", b"rounds_failed", "writes_discarded", b"writes_discarded"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___GossipCounters = GossipCounters
+Global___GossipCounters: _TypeAlias = GossipCounters  # noqa: Y015
 
-@typing.final
-class LimitUse(google.protobuf.message.Message):
+@_typing.final
+class LimitUse(_message.Message):
     """How much of a limit is used."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    USED_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    USED_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the limit, such as `max_records`."""
-    used: builtins.int
+    used: _builtins.int
     """How much is used now. Absent for limits on single items, such as `max_value_bytes`."""
-    limit: builtins.int
+    limit: _builtins.int
     """The limit."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        used: builtins.int | None = ...,
-        limit: builtins.int = ...,
+        name: _builtins.str = ...,
+        used: _builtins.int | None = ...,
+        limit: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_used", b"_used", "used", b"used"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_used", b"_used", "limit", b"limit", "name", b"name", "used", b"used"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_used", b"_used"]) -> typing.Literal["used"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_used", b"_used", "used", b"used"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_used", b"_used", "limit", b"limit", "name", b"name", "used", b"used"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__used: _TypeAlias = _typing.Literal["used"]  # noqa: Y015
+    _WhichOneofArgType__used: _TypeAlias = _typing.Literal["_used", b"_used"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__used) -> _WhichOneofReturnType__used | None: ...
 
-global___LimitUse = LimitUse
+Global___LimitUse: _TypeAlias = LimitUse  # noqa: Y015
 
-@typing.final
-class StorageStatus(google.protobuf.message.Message):
+@_typing.final
+class StorageStatus(_message.Message):
     """The state of the node's persistence."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DEFAULT_DURABILITY_FIELD_NUMBER: builtins.int
-    FILE_BYTES_FIELD_NUMBER: builtins.int
-    PENDING_CHANGES_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    COMMITS_FIELD_NUMBER: builtins.int
-    FORMAT_VERSION_FIELD_NUMBER: builtins.int
-    default_durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    DEFAULT_DURABILITY_FIELD_NUMBER: _builtins.int
+    FILE_BYTES_FIELD_NUMBER: _builtins.int
+    PENDING_CHANGES_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    COMMITS_FIELD_NUMBER: _builtins.int
+    FORMAT_VERSION_FIELD_NUMBER: _builtins.int
+    default_durability: _common_pb2.Durability.ValueType
     """The durability of writes that request none: MEMORY for a node without a data directory."""
-    file_bytes: builtins.int
+    file_bytes: _builtins.int
     """Bytes of the database and its write-ahead log. 0 without a data directory."""
-    pending_changes: builtins.int
+    pending_changes: _builtins.int
     """Changes that wait to be written."""
-    error: builtins.str
+    error: _builtins.str
     """The error of the last disk write, or empty if it succeeded. The node rejects writes until a disk write succeeds."""
-    commits: builtins.int
+    commits: _builtins.int
     """Commits since the node started."""
-    format_version: builtins.int
+    format_version: _builtins.int
     """Version of the file's format. 0 without a data directory."""
     def __init__(
         self,
         *,
-        default_durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        file_bytes: builtins.int = ...,
-        pending_changes: builtins.int = ...,
-        error: builtins.str = ...,
-        commits: builtins.int = ...,
-        format_version: builtins.int = ...,
+        default_durability: _common_pb2.Durability.ValueType = ...,
+        file_bytes: _builtins.int = ...,
+        pending_changes: _builtins.int = ...,
+        error: _builtins.str = ...,
+        commits: _builtins.int = ...,
+        format_version: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["commits", b"commits", "default_durability", b"default_durability", "error", b"error", "file_bytes", b"file_bytes", "format_version", b"format_version", "pending_changes", b"pending_changes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["commits", b"commits", "default_durability", b"default_durability", "error", b"error", "file_bytes", b"file_bytes", "format_version", b"format_version", "pending_changes", b"pending_changes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StorageStatus = StorageStatus
+Global___StorageStatus: _TypeAlias = StorageStatus  # noqa: Y015
 
-@typing.final
-class WorkFailures(google.protobuf.message.Message):
+@_typing.final
+class WorkFailures(_message.Message):
     """Crashes of one background task. The node restarts the task automatically."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    WORK_FIELD_NUMBER: builtins.int
-    COUNT_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    AGE_FIELD_NUMBER: builtins.int
-    work: builtins.str
+    WORK_FIELD_NUMBER: _builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    work: _builtins.str
     """A description of the task, such as `checking services`."""
-    count: builtins.int
+    count: _builtins.int
     """How often it has failed since the node started."""
-    error: builtins.str
+    error: _builtins.str
     """The type and location of the last error. The node's log has the traceback."""
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration:
         """Time since then."""
 
     def __init__(
         self,
         *,
-        work: builtins.str = ...,
-        count: builtins.int = ...,
-        error: builtins.str = ...,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
+        work: _builtins.str = ...,
+        count: _builtins.int = ...,
+        error: _builtins.str = ...,
+        age: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["age", b"age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age", b"age", "count", b"count", "error", b"error", "work", b"work"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["age", b"age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age", b"age", "count", b"count", "error", b"error", "work", b"work"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___WorkFailures = WorkFailures
+Global___WorkFailures: _TypeAlias = WorkFailures  # noqa: Y015
 
-@typing.final
-class OriginCoverage(google.protobuf.message.Message):
+@_typing.final
+class OriginCoverage(_message.Message):
     """One entry of a version vector: the writes of one origin that a node has seen (covers), including superseded ones."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ORIGIN_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    ABOVE_FIELD_NUMBER: builtins.int
-    sequence: builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    ABOVE_FIELD_NUMBER: _builtins.int
+    sequence: _builtins.int
     """Every write up to this sequence is covered."""
-    @property
-    def origin(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Origin:
+    @_builtins.property
+    def origin(self) -> _common_pb2.Origin:
         """The origin of the writes."""
 
-    @property
-    def above(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.SequenceRange]:
+    @_builtins.property
+    def above(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.SequenceRange]:
         """Ranges of writes covered above it, in order, with gaps between them."""
 
     def __init__(
         self,
         *,
-        origin: gossip_grpc.gen.gossip.v1.common_pb2.Origin | None = ...,
-        sequence: builtins.int = ...,
-        above: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.SequenceRange] | None = ...,
+        origin: _common_pb2.Origin | None = ...,
+        sequence: _builtins.int = ...,
+        above: _abc.Iterable[_common_pb2.SequenceRange] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["origin", b"origin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["above", b"above", "origin", b"origin", "sequence", b"sequence"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["above", b"above", "origin", b"origin", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___OriginCoverage = OriginCoverage
+Global___OriginCoverage: _TypeAlias = OriginCoverage  # noqa: Y015
 
-@typing.final
-class ClusterServiceGetStatusRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceGetStatusRequest(_message.Message):
     """Request of GetStatus."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceGetStatusRequest = ClusterServiceGetStatusRequest
+Global___ClusterServiceGetStatusRequest: _TypeAlias = ClusterServiceGetStatusRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceGetStatusResponse(_message.Message):
     """Response of GetStatus."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class MemoryEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class MemoryEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    @typing.final
-    class TlsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class TlsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    CLUSTER_FIELD_NUMBER: builtins.int
-    VERSION_FIELD_NUMBER: builtins.int
-    PEER_ADDRESS_FIELD_NUMBER: builtins.int
-    CLIENT_ADDRESS_FIELD_NUMBER: builtins.int
-    UPTIME_FIELD_NUMBER: builtins.int
-    READY_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    MEMBERS_ALIVE_FIELD_NUMBER: builtins.int
-    CLOCK_FIELD_NUMBER: builtins.int
-    FINGERPRINT_FIELD_NUMBER: builtins.int
-    RECORDS_FIELD_NUMBER: builtins.int
-    TOMBSTONES_FIELD_NUMBER: builtins.int
-    TOMBSTONES_BLOCKED_FIELD_NUMBER: builtins.int
-    ORIGINS_FIELD_NUMBER: builtins.int
-    COVERAGE_FIELD_NUMBER: builtins.int
-    COVERAGE_OMITTED_FIELD_NUMBER: builtins.int
-    COVERAGE_HASH_FIELD_NUMBER: builtins.int
-    STRATEGY_FIELD_NUMBER: builtins.int
-    SELECTOR_FIELD_NUMBER: builtins.int
-    LAST_ROUND_AGE_FIELD_NUMBER: builtins.int
-    LAST_ROUND_PEER_FIELD_NUMBER: builtins.int
-    GOSSIP_FIELD_NUMBER: builtins.int
-    LIMITS_FIELD_NUMBER: builtins.int
-    STORAGE_FIELD_NUMBER: builtins.int
-    CERTIFICATE_EXPIRE_TIME_FIELD_NUMBER: builtins.int
-    FAILURES_FIELD_NUMBER: builtins.int
-    NOT_READY_REASON_FIELD_NUMBER: builtins.int
-    PROBLEMS_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    USAGE_FIELD_NUMBER: builtins.int
-    OLDEST_PROTOCOL_FIELD_NUMBER: builtins.int
-    ORDERS_BY_TIME_FIELD_NUMBER: builtins.int
-    VOTERS_FIELD_NUMBER: builtins.int
-    ABSENT_MEMBERS_FIELD_NUMBER: builtins.int
-    MAJORITY_PROBLEM_FIELD_NUMBER: builtins.int
-    MEMORY_FIELD_NUMBER: builtins.int
-    RESIDENT_BYTES_FIELD_NUMBER: builtins.int
-    ZONES_FIELD_NUMBER: builtins.int
-    ONLY_AT_NODE_FIELD_NUMBER: builtins.int
-    ONLY_AT_SITE_FIELD_NUMBER: builtins.int
-    DECIDING_MEMBER_FIELD_NUMBER: builtins.int
-    HAS_STRICT_CONDITIONS_FIELD_NUMBER: builtins.int
-    HAS_LINEARIZABLE_CONDITIONS_FIELD_NUMBER: builtins.int
-    SITE_VOTERS_FIELD_NUMBER: builtins.int
-    INITIAL_VOTERS_FIELD_NUMBER: builtins.int
-    ADVICE_FIELD_NUMBER: builtins.int
-    TLS_FIELD_NUMBER: builtins.int
-    CLIENT_ENGINE_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    CLUSTER_FIELD_NUMBER: _builtins.int
+    VERSION_FIELD_NUMBER: _builtins.int
+    PEER_ADDRESS_FIELD_NUMBER: _builtins.int
+    CLIENT_ADDRESS_FIELD_NUMBER: _builtins.int
+    UPTIME_FIELD_NUMBER: _builtins.int
+    READY_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    MEMBERS_ALIVE_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    FINGERPRINT_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_FIELD_NUMBER: _builtins.int
+    TOMBSTONES_BLOCKED_FIELD_NUMBER: _builtins.int
+    ORIGINS_FIELD_NUMBER: _builtins.int
+    COVERAGE_FIELD_NUMBER: _builtins.int
+    COVERAGE_OMITTED_FIELD_NUMBER: _builtins.int
+    COVERAGE_HASH_FIELD_NUMBER: _builtins.int
+    STRATEGY_FIELD_NUMBER: _builtins.int
+    SELECTOR_FIELD_NUMBER: _builtins.int
+    LAST_ROUND_AGE_FIELD_NUMBER: _builtins.int
+    LAST_ROUND_PEER_FIELD_NUMBER: _builtins.int
+    GOSSIP_FIELD_NUMBER: _builtins.int
+    LIMITS_FIELD_NUMBER: _builtins.int
+    STORAGE_FIELD_NUMBER: _builtins.int
+    CERTIFICATE_EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    NOT_READY_REASON_FIELD_NUMBER: _builtins.int
+    PROBLEMS_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    USAGE_FIELD_NUMBER: _builtins.int
+    OLDEST_PROTOCOL_FIELD_NUMBER: _builtins.int
+    ORDERS_BY_TIME_FIELD_NUMBER: _builtins.int
+    VOTERS_FIELD_NUMBER: _builtins.int
+    ABSENT_MEMBERS_FIELD_NUMBER: _builtins.int
+    MAJORITY_PROBLEM_FIELD_NUMBER: _builtins.int
+    MEMORY_FIELD_NUMBER: _builtins.int
+    RESIDENT_BYTES_FIELD_NUMBER: _builtins.int
+    ZONES_FIELD_NUMBER: _builtins.int
+    ONLY_AT_NODE_FIELD_NUMBER: _builtins.int
+    ONLY_AT_SITE_FIELD_NUMBER: _builtins.int
+    DECIDING_MEMBER_FIELD_NUMBER: _builtins.int
+    HAS_STRICT_CONDITIONS_FIELD_NUMBER: _builtins.int
+    HAS_LINEARIZABLE_CONDITIONS_FIELD_NUMBER: _builtins.int
+    SITE_VOTERS_FIELD_NUMBER: _builtins.int
+    INITIAL_VOTERS_FIELD_NUMBER: _builtins.int
+    ADVICE_FIELD_NUMBER: _builtins.int
+    TLS_FIELD_NUMBER: _builtins.int
+    CLIENT_ENGINE_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The node's stable ID."""
-    generation: builtins.int
+    generation: _builtins.int
     """The node's current generation (see `Origin`)."""
-    cluster: builtins.str
+    cluster: _builtins.str
     """The cluster's name."""
-    version: builtins.str
+    version: _builtins.str
     """Version of gossip-grpc."""
-    peer_address: builtins.str
+    peer_address: _builtins.str
     """The address for peers, HOST:PORT."""
-    client_address: builtins.str
+    client_address: _builtins.str
     """The address for clients, HOST:PORT."""
-    ready: builtins.bool
+    ready: _builtins.bool
     """Whether the node accepts writes. It does so once it has synced with its cluster or has given up on its seeds, and
     immediately if it has no seeds.
     """
-    members: builtins.int
+    members: _builtins.int
     """Known members that have not left, including this node and SUSPECT or DEAD members."""
-    members_alive: builtins.int
+    members_alive: _builtins.int
     """How many of `members` are ALIVE, including this node."""
-    clock: builtins.int
+    clock: _builtins.int
     """Lamport clock. A hybrid clock is close to the Unix time of the latest known write, in microseconds."""
-    fingerprint: builtins.str
+    fingerprint: _builtins.str
     """Hash of all live user records, 16 hex digits. Equal on nodes that hold the same data."""
-    records: builtins.int
+    records: _builtins.int
     """Live user records: register values, counter shares and resets, set elements."""
-    tombstones: builtins.int
+    tombstones: _builtins.int
     """Tombstones: deleted registers and removed set elements that are still needed."""
-    tombstones_blocked: builtins.int
+    tombstones_blocked: _builtins.int
     """Tombstones that are old enough to be purged, but are not yet causally stable because a node has long been
     unreachable.
     """
-    origins: builtins.int
+    origins: _builtins.int
     """The number of origins in the version vector: one for each generation of each node that ever wrote."""
-    coverage_omitted: builtins.bool
+    coverage_omitted: _builtins.bool
     """Whether `coverage` is left out, because it has over 20,000 gaps or the message would be larger than 4 MiB."""
-    coverage_hash: builtins.str
+    coverage_hash: _builtins.str
     """Hash of the whole version vector, 16 hex digits. Equal on nodes that have seen the same writes."""
-    strategy: builtins.str
+    strategy: _builtins.str
     """Strategy of its anti-entropy rounds: push, pull or push-pull."""
-    selector: builtins.str
+    selector: _builtins.str
     """How it selects peers: random or round-robin."""
-    last_round_peer: builtins.str
+    last_round_peer: _builtins.str
     """The peer of that round. Empty before the first."""
-    not_ready_reason: builtins.str
+    not_ready_reason: _builtins.str
     """Why the node does not accept writes yet, such as a seed that rejects it. Empty if the node is ready."""
-    oldest_protocol: builtins.int
+    oldest_protocol: _builtins.int
     """The oldest peer protocol version that the node supports."""
-    orders_by_time: builtins.bool
+    orders_by_time: _builtins.bool
     """Whether the node's writes carry the current time, so that the later of two concurrent writes wins. Otherwise its
     clock only counts writes, and `problems` says why, unless the node's own `clock` setting is the reason.
     """
-    majority_problem: builtins.str
+    majority_problem: _builtins.str
     """Why a job that needs a majority must not run at this node, as a phrase that follows "the node". The wording may
     change. Empty if the job may run.
     """
-    resident_bytes: builtins.int
+    resident_bytes: _builtins.int
     """The resident set size of the node's process in bytes. 0 if it is unknown."""
-    deciding_member: builtins.str
+    deciding_member: _builtins.str
     """The member of this node's site that checks the conditions of KeyValueService.Apply. Empty while the node joins."""
-    has_strict_conditions: builtins.bool
+    has_strict_conditions: _builtins.bool
     """The same as `has_linearizable_conditions`."""
-    has_linearizable_conditions: builtins.bool
+    has_linearizable_conditions: _builtins.bool
     """Whether this node's site has voters. Otherwise it rejects conditional writes."""
-    client_engine: builtins.str
+    client_engine: _builtins.str
     """The gRPC implementation that serves the client port: `grpcio` or `nghttp2`."""
-    @property
-    def uptime(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def uptime(self) -> _duration_pb2.Duration:
         """Time since the node started."""
 
-    @property
-    def coverage(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___OriginCoverage]:
+    @_builtins.property
+    def coverage(self) -> _containers.RepeatedCompositeFieldContainer[Global___OriginCoverage]:
         """The version vector, for the 1,000 most recently changed origins, ordered by origin."""
 
-    @property
-    def last_round_age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def last_round_age(self) -> _duration_pb2.Duration:
         """Time since the last anti-entropy round that succeeded. Absent before the first."""
 
-    @property
-    def gossip(self) -> global___GossipCounters:
+    @_builtins.property
+    def gossip(self) -> Global___GossipCounters:
         """Gossip statistics."""
 
-    @property
-    def limits(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LimitUse]:
+    @_builtins.property
+    def limits(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitUse]:
         """How much of each limit is used."""
 
-    @property
-    def storage(self) -> global___StorageStatus:
+    @_builtins.property
+    def storage(self) -> Global___StorageStatus:
         """The state of the node's persistence."""
 
-    @property
-    def certificate_expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def certificate_expire_time(self) -> _timestamp_pb2.Timestamp:
         """When the first of the node's certificates expires, by its own clock. Unset without TLS."""
 
-    @property
-    def failures(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___WorkFailures]:
+    @_builtins.property
+    def failures(self) -> _containers.RepeatedCompositeFieldContainer[Global___WorkFailures]:
         """Background tasks that have crashed since the node started, ordered by `work`."""
 
-    @property
-    def problems(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def problems(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The node's current problems, most severe first. These are human-readable sentences, whose wording may change."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """Whether the node's data can be trusted to be current."""
 
-    @property
-    def usage(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DataUsage]:
+    @_builtins.property
+    def usage(self) -> _containers.RepeatedCompositeFieldContainer[Global___DataUsage]:
         """Records and memory in use, with one entry for each data type."""
 
-    @property
-    def voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The node IDs of the voters, sorted."""
 
-    @property
-    def absent_members(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def absent_members(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The unreachable members that count against the node's majority or its sync status, sorted. ForgetMember accepts
         them even if they have been reaped.
         """
 
-    @property
-    def memory(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def memory(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """Estimated bytes of memory by part: `baseline`, `data`, `origins`, `membership`, `watches`, `broadcast`, `links` and
         `disk`. More may follow. `data` is the sum of `usage`.
         """
 
-    @property
-    def zones(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ZoneStatus]:
+    @_builtins.property
+    def zones(self) -> _containers.RepeatedCompositeFieldContainer[Global___ZoneStatus]:
         """The other sites, sorted by zone. Empty unless the cluster has several: see docs/sites.md."""
 
-    @property
-    def only_at_node(self) -> global___UnconfirmedWrites:
+    @_builtins.property
+    def only_at_node(self) -> Global___UnconfirmedWrites:
         """The writes of this node that no other member is known to have. Absent if the node is meant to run alone."""
 
-    @property
-    def only_at_site(self) -> global___UnconfirmedWrites:
+    @_builtins.property
+    def only_at_site(self) -> Global___UnconfirmedWrites:
         """The writes of this node's site that no other site is known to have. Absent unless the cluster has several sites."""
 
-    @property
-    def site_voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def site_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The node IDs of the voters on this site's conditional writes, sorted. Empty while the
         node knows none.
         """
 
-    @property
-    def initial_voters(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def initial_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The node's setting `initial_voters`, sorted."""
 
-    @property
-    def advice(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def advice(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Sentences that recommend a change of the configuration. Unlike `problems`, they describe nothing that has failed.
         The wording may change.
         """
 
-    @property
-    def tls(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def tls(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The TLS of the listeners `peer`, `client` and, if the node has one, `http`: `off`, `on`, `mutual` (callers need a
         certificate) or `except-loopback`.
         """
@@ -880,485 +932,552 @@ class ClusterServiceGetStatusResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        generation: builtins.int = ...,
-        cluster: builtins.str = ...,
-        version: builtins.str = ...,
-        peer_address: builtins.str = ...,
-        client_address: builtins.str = ...,
-        uptime: google.protobuf.duration_pb2.Duration | None = ...,
-        ready: builtins.bool = ...,
-        members: builtins.int = ...,
-        members_alive: builtins.int = ...,
-        clock: builtins.int = ...,
-        fingerprint: builtins.str = ...,
-        records: builtins.int = ...,
-        tombstones: builtins.int = ...,
-        tombstones_blocked: builtins.int = ...,
-        origins: builtins.int = ...,
-        coverage: collections.abc.Iterable[global___OriginCoverage] | None = ...,
-        coverage_omitted: builtins.bool = ...,
-        coverage_hash: builtins.str = ...,
-        strategy: builtins.str = ...,
-        selector: builtins.str = ...,
-        last_round_age: google.protobuf.duration_pb2.Duration | None = ...,
-        last_round_peer: builtins.str = ...,
-        gossip: global___GossipCounters | None = ...,
-        limits: collections.abc.Iterable[global___LimitUse] | None = ...,
-        storage: global___StorageStatus | None = ...,
-        certificate_expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        failures: collections.abc.Iterable[global___WorkFailures] | None = ...,
-        not_ready_reason: builtins.str = ...,
-        problems: collections.abc.Iterable[builtins.str] | None = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        usage: collections.abc.Iterable[global___DataUsage] | None = ...,
-        oldest_protocol: builtins.int = ...,
-        orders_by_time: builtins.bool = ...,
-        voters: collections.abc.Iterable[builtins.str] | None = ...,
-        absent_members: collections.abc.Iterable[builtins.str] | None = ...,
-        majority_problem: builtins.str | None = ...,
-        memory: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
-        resident_bytes: builtins.int = ...,
-        zones: collections.abc.Iterable[global___ZoneStatus] | None = ...,
-        only_at_node: global___UnconfirmedWrites | None = ...,
-        only_at_site: global___UnconfirmedWrites | None = ...,
-        deciding_member: builtins.str = ...,
-        has_strict_conditions: builtins.bool = ...,
-        has_linearizable_conditions: builtins.bool = ...,
-        site_voters: collections.abc.Iterable[builtins.str] | None = ...,
-        initial_voters: collections.abc.Iterable[builtins.str] | None = ...,
-        advice: collections.abc.Iterable[builtins.str] | None = ...,
-        tls: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        client_engine: builtins.str = ...,
+        node_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
+        cluster: _builtins.str = ...,
+        version: _builtins.str = ...,
+        peer_address: _builtins.str = ...,
+        client_address: _builtins.str = ...,
+        uptime: _duration_pb2.Duration | None = ...,
+        ready: _builtins.bool = ...,
+        members: _builtins.int = ...,
+        members_alive: _builtins.int = ...,
+        clock: _builtins.int = ...,
+        fingerprint: _builtins.str = ...,
+        records: _builtins.int = ...,
+        tombstones: _builtins.int = ...,
+        tombstones_blocked: _builtins.int = ...,
+        origins: _builtins.int = ...,
+        coverage: _abc.Iterable[Global___OriginCoverage] | None = ...,
+        coverage_omitted: _builtins.bool = ...,
+        coverage_hash: _builtins.str = ...,
+        strategy: _builtins.str = ...,
+        selector: _builtins.str = ...,
+        last_round_age: _duration_pb2.Duration | None = ...,
+        last_round_peer: _builtins.str = ...,
+        gossip: Global___GossipCounters | None = ...,
+        limits: _abc.Iterable[Global___LimitUse] | None = ...,
+        storage: Global___StorageStatus | None = ...,
+        certificate_expire_time: _timestamp_pb2.Timestamp | None = ...,
+        failures: _abc.Iterable[Global___WorkFailures] | None = ...,
+        not_ready_reason: _builtins.str = ...,
+        problems: _abc.Iterable[_builtins.str] | None = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        usage: _abc.Iterable[Global___DataUsage] | None = ...,
+        oldest_protocol: _builtins.int = ...,
+        orders_by_time: _builtins.bool = ...,
+        voters: _abc.Iterable[_builtins.str] | None = ...,
+        absent_members: _abc.Iterable[_builtins.str] | None = ...,
+        majority_problem: _builtins.str | None = ...,
+        memory: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
+        resident_bytes: _builtins.int = ...,
+        zones: _abc.Iterable[Global___ZoneStatus] | None = ...,
+        only_at_node: Global___UnconfirmedWrites | None = ...,
+        only_at_site: Global___UnconfirmedWrites | None = ...,
+        deciding_member: _builtins.str = ...,
+        has_strict_conditions: _builtins.bool = ...,
+        has_linearizable_conditions: _builtins.bool = ...,
+        site_voters: _abc.Iterable[_builtins.str] | None = ...,
+        initial_voters: _abc.Iterable[_builtins.str] | None = ...,
+        advice: _abc.Iterable[_builtins.str] | None = ...,
+        tls: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        client_engine: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "majority_problem", b"majority_problem", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "advice", b"advice", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "client_engine", b"client_engine", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "deciding_member", b"deciding_member", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "has_linearizable_conditions", b"has_linearizable_conditions", "has_strict_conditions", b"has_strict_conditions", "initial_voters", b"initial_voters", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "site_voters", b"site_voters", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tls", b"tls", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters", "zones", b"zones"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_majority_problem", b"_majority_problem"]) -> typing.Literal["majority_problem"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_majority_problem", b"_majority_problem", "certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "majority_problem", b"majority_problem", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "advice", b"advice", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "client_engine", b"client_engine", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "deciding_member", b"deciding_member", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "has_linearizable_conditions", b"has_linearizable_conditions", "has_strict_conditions", b"has_strict_conditions", "initial_voters", b"initial_voters", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "site_voters", b"site_voters", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tls", b"tls", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters", "zones", b"zones"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__majority_problem: _TypeAlias = _typing.Literal["majority_problem"]  # noqa: Y015
+    _WhichOneofArgType__majority_problem: _TypeAlias = _typing.Literal["_majority_problem", b"_majority_problem"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__majority_problem) -> _WhichOneofReturnType__majority_problem | None: ...
 
-global___ClusterServiceGetStatusResponse = ClusterServiceGetStatusResponse
+Global___ClusterServiceGetStatusResponse: _TypeAlias = ClusterServiceGetStatusResponse  # noqa: Y015
 
-@typing.final
-class UnconfirmedWrites(google.protobuf.message.Message):
+@_typing.final
+class UnconfirmedWrites(_message.Message):
     """Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNT_FIELD_NUMBER: builtins.int
-    AGE_FIELD_NUMBER: builtins.int
-    count: builtins.int
+    COUNT_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    count: _builtins.int
     """How many there are. A key or a counter that was changed several times counts once. Service instances, node-bound
     values and rate limits do not count.
     """
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration:
         """How long the oldest has been waiting. Absent if there are none."""
 
     def __init__(
         self,
         *,
-        count: builtins.int = ...,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
+        count: _builtins.int = ...,
+        age: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["age", b"age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age", b"age", "count", b"count"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["age", b"age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age", b"age", "count", b"count"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___UnconfirmedWrites = UnconfirmedWrites
+Global___UnconfirmedWrites: _TypeAlias = UnconfirmedWrites  # noqa: Y015
 
-@typing.final
-class ZoneStatus(google.protobuf.message.Message):
+@_typing.final
+class ZoneStatus(_message.Message):
     """The state of another site, as one node sees it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ZONE_FIELD_NUMBER: builtins.int
-    IS_REACHED_FIELD_NUMBER: builtins.int
-    VIA_FIELD_NUMBER: builtins.int
-    GATEWAY_FIELD_NUMBER: builtins.int
-    ROUND_TRIP_FIELD_NUMBER: builtins.int
-    BYTES_SENT_FIELD_NUMBER: builtins.int
-    BYTES_RECEIVED_FIELD_NUMBER: builtins.int
-    MISSING_WRITES_FIELD_NUMBER: builtins.int
-    zone: builtins.str
+    ZONE_FIELD_NUMBER: _builtins.int
+    IS_REACHED_FIELD_NUMBER: _builtins.int
+    VIA_FIELD_NUMBER: _builtins.int
+    GATEWAY_FIELD_NUMBER: _builtins.int
+    ROUND_TRIP_FIELD_NUMBER: _builtins.int
+    BYTES_SENT_FIELD_NUMBER: _builtins.int
+    BYTES_RECEIVED_FIELD_NUMBER: _builtins.int
+    MISSING_WRITES_FIELD_NUMBER: _builtins.int
+    zone: _builtins.str
     """The site's zone. Empty for the site of all zones without the profile `wan`."""
-    is_reached: builtins.bool
+    is_reached: _builtins.bool
     """Whether bridges between live members lead to the site."""
-    via: builtins.str
+    via: _builtins.str
     """The first zone on the way to the site. Absent if a bridge leads directly there, or if the site is not reached."""
-    gateway: builtins.str
+    gateway: _builtins.str
     """The member of this node's site that exchanges data in that direction. Empty if there is no bridge."""
-    bytes_sent: builtins.int
+    bytes_sent: _builtins.int
     """The bytes of the messages that this node has sent to the site since it started, without TCP and TLS overhead."""
-    bytes_received: builtins.int
+    bytes_received: _builtins.int
     """The same for the messages that it has received."""
-    missing_writes: builtins.int
+    missing_writes: _builtins.int
     """A lower bound of the writes that the site is known to have, and that this node lacks."""
-    @property
-    def round_trip(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def round_trip(self) -> _duration_pb2.Duration:
         """The round-trip time of this node's own bridge to the site. Absent if it has none: ask the gateway."""
 
     def __init__(
         self,
         *,
-        zone: builtins.str = ...,
-        is_reached: builtins.bool = ...,
-        via: builtins.str | None = ...,
-        gateway: builtins.str = ...,
-        round_trip: google.protobuf.duration_pb2.Duration | None = ...,
-        bytes_sent: builtins.int = ...,
-        bytes_received: builtins.int = ...,
-        missing_writes: builtins.int = ...,
+        zone: _builtins.str = ...,
+        is_reached: _builtins.bool = ...,
+        via: _builtins.str | None = ...,
+        gateway: _builtins.str = ...,
+        round_trip: _duration_pb2.Duration | None = ...,
+        bytes_sent: _builtins.int = ...,
+        bytes_received: _builtins.int = ...,
+        missing_writes: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_via", b"_via", "round_trip", b"round_trip", "via", b"via"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_via", b"_via", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "gateway", b"gateway", "is_reached", b"is_reached", "missing_writes", b"missing_writes", "round_trip", b"round_trip", "via", b"via", "zone", b"zone"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_via", b"_via"]) -> typing.Literal["via"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_via", b"_via", "round_trip", b"round_trip", "via", b"via"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_via", b"_via", "bytes_received", b"bytes_received", "bytes_sent", b"bytes_sent", "gateway", b"gateway", "is_reached", b"is_reached", "missing_writes", b"missing_writes", "round_trip", b"round_trip", "via", b"via", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__via: _TypeAlias = _typing.Literal["via"]  # noqa: Y015
+    _WhichOneofArgType__via: _TypeAlias = _typing.Literal["_via", b"_via"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__via) -> _WhichOneofReturnType__via | None: ...
 
-global___ZoneStatus = ZoneStatus
+Global___ZoneStatus: _TypeAlias = ZoneStatus  # noqa: Y015
 
-@typing.final
-class DataUsage(google.protobuf.message.Message):
+@_typing.final
+class DataUsage(_message.Message):
     """A node's usage for one data type."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DATA_TYPE_FIELD_NUMBER: builtins.int
-    RECORDS_FIELD_NUMBER: builtins.int
-    MEMORY_BYTES_FIELD_NUMBER: builtins.int
-    data_type: builtins.str
+    DATA_TYPE_FIELD_NUMBER: _builtins.int
+    RECORDS_FIELD_NUMBER: _builtins.int
+    MEMORY_BYTES_FIELD_NUMBER: _builtins.int
+    data_type: _builtins.str
     """One of `keys`, `counters`, `windows`, `sets`, `events`, `services`, `receipts` and `members`. More may follow."""
-    records: builtins.int
+    records: _builtins.int
     """Records, including tombstones and superseded records."""
-    memory_bytes: builtins.int
+    memory_bytes: _builtins.int
     """An estimate of their memory in bytes: their values, and a typical overhead for each record."""
     def __init__(
         self,
         *,
-        data_type: builtins.str = ...,
-        records: builtins.int = ...,
-        memory_bytes: builtins.int = ...,
+        data_type: _builtins.str = ...,
+        records: _builtins.int = ...,
+        memory_bytes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["data_type", b"data_type", "memory_bytes", b"memory_bytes", "records", b"records"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data_type", b"data_type", "memory_bytes", b"memory_bytes", "records", b"records"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DataUsage = DataUsage
+Global___DataUsage: _TypeAlias = DataUsage  # noqa: Y015
 
-@typing.final
-class ClusterServiceListMembersRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceListMembersRequest(_message.Message):
     """Request of ListMembers."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class TagsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class TagsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    STATUSES_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    TAGS_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    zone: builtins.str
+    STATUSES_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    zone: _builtins.str
     """Only members of this zone. If it is set and empty: only members without a zone. Absent: all."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum members per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, for the same filters. Empty for the first page."""
-    @property
-    def statuses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[global___MemberStatus.ValueType]:
+    @_builtins.property
+    def statuses(self) -> _containers.RepeatedScalarFieldContainer[Global___MemberStatus.ValueType]:
         """Only members with one of these statuses. Empty: all."""
 
-    @property
-    def tags(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Only members that have all of these tags, with these values. Empty: all."""
 
     def __init__(
         self,
         *,
-        statuses: collections.abc.Iterable[global___MemberStatus.ValueType] | None = ...,
-        zone: builtins.str | None = ...,
-        tags: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        statuses: _abc.Iterable[Global___MemberStatus.ValueType] | None = ...,
+        zone: _builtins.str | None = ...,
+        tags: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_zone", b"_zone", "zone", b"zone"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_zone", b"_zone", "page_size", b"page_size", "page_token", b"page_token", "statuses", b"statuses", "tags", b"tags", "zone", b"zone"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_zone", b"_zone"]) -> typing.Literal["zone"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_zone", b"_zone", "zone", b"zone"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_zone", b"_zone", "page_size", b"page_size", "page_token", b"page_token", "statuses", b"statuses", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__zone: _TypeAlias = _typing.Literal["zone"]  # noqa: Y015
+    _WhichOneofArgType__zone: _TypeAlias = _typing.Literal["_zone", b"_zone"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__zone) -> _WhichOneofReturnType__zone | None: ...
 
-global___ClusterServiceListMembersRequest = ClusterServiceListMembersRequest
+Global___ClusterServiceListMembersRequest: _TypeAlias = ClusterServiceListMembersRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceListMembersResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceListMembersResponse(_message.Message):
     """Response of ListMembers."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MEMBERS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def members(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Member]:
+    @_builtins.property
+    def members(self) -> _containers.RepeatedCompositeFieldContainer[Global___Member]:
         """The members in order of node_id."""
 
     def __init__(
         self,
         *,
-        members: collections.abc.Iterable[global___Member] | None = ...,
-        next_page_token: builtins.str = ...,
+        members: _abc.Iterable[Global___Member] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["members", b"members", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["members", b"members", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceListMembersResponse = ClusterServiceListMembersResponse
+Global___ClusterServiceListMembersResponse: _TypeAlias = ClusterServiceListMembersResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceExplainMemberRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceExplainMemberRequest(_message.Message):
     """Request of ExplainMember."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The member's node ID."""
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
+        node_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_id", b"node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceExplainMemberRequest = ClusterServiceExplainMemberRequest
+Global___ClusterServiceExplainMemberRequest: _TypeAlias = ClusterServiceExplainMemberRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceExplainMemberResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceExplainMemberResponse(_message.Message):
     """Response of ExplainMember."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MEMBER_FIELD_NUMBER: builtins.int
-    MONITORS_FIELD_NUMBER: builtins.int
-    ACCUSATIONS_FIELD_NUMBER: builtins.int
-    ACCUSERS_NEEDED_FIELD_NUMBER: builtins.int
-    VERDICT_FIELD_NUMBER: builtins.int
-    accusers_needed: builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    MONITORS_FIELD_NUMBER: _builtins.int
+    ACCUSATIONS_FIELD_NUMBER: _builtins.int
+    ACCUSERS_NEEDED_FIELD_NUMBER: _builtins.int
+    VERDICT_FIELD_NUMBER: _builtins.int
+    accusers_needed: _builtins.int
     """How many accusers are needed to declare it DEAD immediately."""
-    verdict: builtins.str
+    verdict: _builtins.str
     """A human-readable summary: the remaining conditions for declaring the member dead, or the outcome so far."""
-    @property
-    def member(self) -> global___Member:
+    @_builtins.property
+    def member(self) -> Global___Member:
         """The member, as the connected node sees it."""
 
-    @property
-    def monitors(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Monitor]:
+    @_builtins.property
+    def monitors(self) -> _containers.RepeatedCompositeFieldContainer[Global___Monitor]:
         """Its monitors, in order of node_id. Empty if it is DEAD or LEFT."""
 
-    @property
-    def accusations(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___MemberAccusation]:
+    @_builtins.property
+    def accusations(self) -> _containers.RepeatedCompositeFieldContainer[Global___MemberAccusation]:
         """The accusations of its current incarnation, ordered by accuser."""
 
     def __init__(
         self,
         *,
-        member: global___Member | None = ...,
-        monitors: collections.abc.Iterable[global___Monitor] | None = ...,
-        accusations: collections.abc.Iterable[global___MemberAccusation] | None = ...,
-        accusers_needed: builtins.int = ...,
-        verdict: builtins.str = ...,
+        member: Global___Member | None = ...,
+        monitors: _abc.Iterable[Global___Monitor] | None = ...,
+        accusations: _abc.Iterable[Global___MemberAccusation] | None = ...,
+        accusers_needed: _builtins.int = ...,
+        verdict: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["member", b"member"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["accusations", b"accusations", "accusers_needed", b"accusers_needed", "member", b"member", "monitors", b"monitors", "verdict", b"verdict"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accusations", b"accusations", "accusers_needed", b"accusers_needed", "member", b"member", "monitors", b"monitors", "verdict", b"verdict"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceExplainMemberResponse = ClusterServiceExplainMemberResponse
+Global___ClusterServiceExplainMemberResponse: _TypeAlias = ClusterServiceExplainMemberResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceWatchMembersRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceWatchMembersRequest(_message.Message):
     """Request of WatchMembers."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    REPORT_SYNC_FIELD_NUMBER: builtins.int
-    resume_token: builtins.str
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    REPORT_SYNC_FIELD_NUMBER: _builtins.int
+    resume_token: _builtins.str
     """As in KeyValueService.Watch. Empty for a new watch."""
-    report_sync: builtins.bool
+    report_sync: _builtins.bool
     """Whether to send SYNC whenever the node's sync status changes. Default: false."""
     def __init__(
         self,
         *,
-        resume_token: builtins.str = ...,
-        report_sync: builtins.bool = ...,
+        resume_token: _builtins.str = ...,
+        report_sync: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["report_sync", b"report_sync", "resume_token", b"resume_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["report_sync", b"report_sync", "resume_token", b"resume_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceWatchMembersRequest = ClusterServiceWatchMembersRequest
+Global___ClusterServiceWatchMembersRequest: _TypeAlias = ClusterServiceWatchMembersRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceWatchMembersResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceWatchMembersResponse(_message.Message):
     """Response of WatchMembers: one event."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    MEMBER_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    OBSERVE_TIME_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    kind: global___MemberEventKind.ValueType
+    KIND_FIELD_NUMBER: _builtins.int
+    MEMBER_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    OBSERVE_TIME_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    kind: Global___MemberEventKind.ValueType
     """The kind of event."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """The token that resumes the watch after this event. Empty before CURRENT."""
-    cause: builtins.str
+    cause: _builtins.str
     """A human-readable cause. In RESET and CURRENT: whether the watch resumed, or why not."""
-    @property
-    def member(self) -> global___Member:
+    @_builtins.property
+    def member(self) -> Global___Member:
         """The member after the event. Absent in RESET and CURRENT."""
 
-    @property
-    def observe_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def observe_time(self) -> _timestamp_pb2.Timestamp:
         """When the node observed the change, by its clock, in whole milliseconds. Absent in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """In CURRENT and SYNC: the node's sync state."""
 
     def __init__(
         self,
         *,
-        kind: global___MemberEventKind.ValueType = ...,
-        member: global___Member | None = ...,
-        resume_token: builtins.str = ...,
-        cause: builtins.str = ...,
-        observe_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        kind: Global___MemberEventKind.ValueType = ...,
+        member: Global___Member | None = ...,
+        resume_token: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        observe_time: _timestamp_pb2.Timestamp | None = ...,
+        sync: _common_pb2.SyncState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["member", b"member", "observe_time", b"observe_time", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cause", b"cause", "kind", b"kind", "member", b"member", "observe_time", b"observe_time", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["member", b"member", "observe_time", b"observe_time", "sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "kind", b"kind", "member", b"member", "observe_time", b"observe_time", "resume_token", b"resume_token", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceWatchMembersResponse = ClusterServiceWatchMembersResponse
+Global___ClusterServiceWatchMembersResponse: _TypeAlias = ClusterServiceWatchMembersResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceSetTagsRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceSetTagsRequest(_message.Message):
     """Request of SetTags."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class TagsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class TagsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    TAGS_FIELD_NUMBER: builtins.int
-    @property
-    def tags(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    TAGS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The node's complete new set of tags. The rules and the size limit are those of the setting `tags`."""
 
     def __init__(
         self,
         *,
-        tags: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
+        tags: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["tags", b"tags"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["tags", b"tags"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceSetTagsRequest = ClusterServiceSetTagsRequest
+Global___ClusterServiceSetTagsRequest: _TypeAlias = ClusterServiceSetTagsRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceSetTagsResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceSetTagsResponse(_message.Message):
     """Response of SetTags."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceSetTagsResponse = ClusterServiceSetTagsResponse
+Global___ClusterServiceSetTagsResponse: _TypeAlias = ClusterServiceSetTagsResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceForgetMemberRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceForgetMemberRequest(_message.Message):
     """Request of ForgetMember."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The member's node ID."""
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
+        node_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_id", b"node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceForgetMemberRequest = ClusterServiceForgetMemberRequest
+Global___ClusterServiceForgetMemberRequest: _TypeAlias = ClusterServiceForgetMemberRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceForgetMemberResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceForgetMemberResponse(_message.Message):
     """Response of ForgetMember."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceForgetMemberResponse = ClusterServiceForgetMemberResponse
+Global___ClusterServiceForgetMemberResponse: _TypeAlias = ClusterServiceForgetMemberResponse  # noqa: Y015
 
-@typing.final
-class ClusterServicePingRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServicePingRequest(_message.Message):
     """Request of Ping."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The member's node ID."""
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
+        node_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["node_id", b"node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServicePingRequest = ClusterServicePingRequest
+Global___ClusterServicePingRequest: _TypeAlias = ClusterServicePingRequest  # noqa: Y015
 
-@typing.final
-class ClusterServicePingResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServicePingResponse(_message.Message):
     """Response of Ping."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ROUND_TRIP_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    CLOCK_AHEAD_FIELD_NUMBER: builtins.int
-    address: builtins.str
+    ROUND_TRIP_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    CLOCK_AHEAD_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
     """Where the member was reached, HOST:PORT."""
-    @property
-    def round_trip(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def round_trip(self) -> _duration_pb2.Duration:
         """The round-trip time from this node to the member, in whole microseconds."""
 
-    @property
-    def clock_ahead(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def clock_ahead(self) -> _duration_pb2.Duration:
         """Clock skew: how far the member's clock is ahead of this node's, accurate to half the round trip. Negative if it is
         behind.
         """
@@ -1366,153 +1485,176 @@ class ClusterServicePingResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        round_trip: google.protobuf.duration_pb2.Duration | None = ...,
-        address: builtins.str = ...,
-        clock_ahead: google.protobuf.duration_pb2.Duration | None = ...,
+        round_trip: _duration_pb2.Duration | None = ...,
+        address: _builtins.str = ...,
+        clock_ahead: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["clock_ahead", b"clock_ahead", "round_trip", b"round_trip"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "clock_ahead", b"clock_ahead", "round_trip", b"round_trip"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["clock_ahead", b"clock_ahead", "round_trip", b"round_trip"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "clock_ahead", b"clock_ahead", "round_trip", b"round_trip"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServicePingResponse = ClusterServicePingResponse
+Global___ClusterServicePingResponse: _TypeAlias = ClusterServicePingResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceLeaveRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceLeaveRequest(_message.Message):
     """Request of Leave."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceLeaveRequest = ClusterServiceLeaveRequest
+Global___ClusterServiceLeaveRequest: _TypeAlias = ClusterServiceLeaveRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceLeaveResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceLeaveResponse(_message.Message):
     """Response of Leave."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PEERS_FIELD_NUMBER: builtins.int
-    UNCONFIRMED_WRITES_FIELD_NUMBER: builtins.int
-    peers: builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
+    UNCONFIRMED_WRITES_FIELD_NUMBER: _builtins.int
+    peers: _builtins.int
     """How many peers have acknowledged that the node has left."""
-    unconfirmed_writes: builtins.int
+    unconfirmed_writes: _builtins.int
     """The writes that the node has left behind, because no other member has confirmed them in time. They return to the
     cluster only if the node has a disk, and starts again.
     """
     def __init__(
         self,
         *,
-        peers: builtins.int = ...,
-        unconfirmed_writes: builtins.int = ...,
+        peers: _builtins.int = ...,
+        unconfirmed_writes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["peers", b"peers", "unconfirmed_writes", b"unconfirmed_writes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["peers", b"peers", "unconfirmed_writes", b"unconfirmed_writes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceLeaveResponse = ClusterServiceLeaveResponse
+Global___ClusterServiceLeaveResponse: _TypeAlias = ClusterServiceLeaveResponse  # noqa: Y015
 
-@typing.final
-class Copy(google.protobuf.message.Message):
+@_typing.final
+class Copy(_message.Message):
     """A member that holds the writes that a call has waited for."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The member."""
-    zone: builtins.str
+    zone: _builtins.str
     """Its zone. Empty if it has none."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """Whether the writes are on its disk, or so far only in its memory. Events are never on a disk."""
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        zone: builtins.str = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        node_id: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "node_id", b"node_id", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "node_id", b"node_id", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Copy = Copy
+Global___Copy: _TypeAlias = Copy  # noqa: Y015
 
-@typing.final
-class ClusterServiceLeaveAfterHandoverRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceLeaveAfterHandoverRequest(_message.Message):
     """Request of LeaveAfterHandover."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
         """How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: 10 minutes."""
 
     def __init__(
         self,
         *,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
+        timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["timeout", b"timeout"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceLeaveAfterHandoverRequest = ClusterServiceLeaveAfterHandoverRequest
+Global___ClusterServiceLeaveAfterHandoverRequest: _TypeAlias = ClusterServiceLeaveAfterHandoverRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceLeaveAfterHandoverResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceLeaveAfterHandoverResponse(_message.Message):
     """Response of LeaveAfterHandover."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PEERS_FIELD_NUMBER: builtins.int
-    COPIES_FIELD_NUMBER: builtins.int
-    peers: builtins.int
+    PEERS_FIELD_NUMBER: _builtins.int
+    COPIES_FIELD_NUMBER: _builtins.int
+    peers: _builtins.int
     """How many peers have acknowledged that the node has left."""
-    @property
-    def copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Copy]:
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]:
         """The members that have confirmed all data of the node. At least one."""
 
     def __init__(
         self,
         *,
-        peers: builtins.int = ...,
-        copies: collections.abc.Iterable[global___Copy] | None = ...,
+        peers: _builtins.int = ...,
+        copies: _abc.Iterable[Global___Copy] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["copies", b"copies", "peers", b"peers"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies", "peers", b"peers"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceLeaveAfterHandoverResponse = ClusterServiceLeaveAfterHandoverResponse
+Global___ClusterServiceLeaveAfterHandoverResponse: _TypeAlias = ClusterServiceLeaveAfterHandoverResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceWaitForCopiesRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceWaitForCopiesRequest(_message.Message):
     """Request of WaitForCopies."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    NODES_FIELD_NUMBER: builtins.int
-    OTHER_SITE_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    ALL_WRITES_FIELD_NUMBER: builtins.int
-    nodes: builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    NODES_FIELD_NUMBER: _builtins.int
+    OTHER_SITE_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    ALL_WRITES_FIELD_NUMBER: _builtins.int
+    nodes: _builtins.int
     """How many members besides the connected node must hold the writes, at most 100. Default: 1."""
-    other_site: builtins.bool
+    other_site: _builtins.bool
     """Whether only members of other sites count. Default: false."""
-    zone: builtins.str
+    zone: _builtins.str
     """Only members in this zone count. Empty: those of any zone."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """Where a copy must be. With DISK, members without a data directory do not count. Default: on the disk of a member
     that has one, and otherwise in its memory.
     """
-    all_writes: builtins.bool
+    all_writes: _builtins.bool
     """Whether to wait for all writes that the connected node has, besides those of `session`. Default: false."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The writes to wait for. Absent: all writes that the connected node has."""
 
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
         """How long to wait, from 1 ms to 30 days. An earlier deadline of the call shortens it. Absent: until shortly before
         the deadline, or 5 s without one.
         """
@@ -1520,370 +1662,425 @@ class ClusterServiceWaitForCopiesRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        nodes: builtins.int = ...,
-        other_site: builtins.bool = ...,
-        zone: builtins.str = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
-        all_writes: builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        nodes: _builtins.int = ...,
+        other_site: _builtins.bool = ...,
+        zone: _builtins.str = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        all_writes: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["all_writes", b"all_writes", "durability", b"durability", "nodes", b"nodes", "other_site", b"other_site", "session", b"session", "timeout", b"timeout", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_writes", b"all_writes", "durability", b"durability", "nodes", b"nodes", "other_site", b"other_site", "session", b"session", "timeout", b"timeout", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceWaitForCopiesRequest = ClusterServiceWaitForCopiesRequest
+Global___ClusterServiceWaitForCopiesRequest: _TypeAlias = ClusterServiceWaitForCopiesRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceWaitForCopiesResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceWaitForCopiesResponse(_message.Message):
     """Response of WaitForCopies."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COPIES_FIELD_NUMBER: builtins.int
-    @property
-    def copies(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Copy]:
+    COPIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def copies(self) -> _containers.RepeatedCompositeFieldContainer[Global___Copy]:
         """The members that have confirmed the writes, ordered by node ID. Others may have them too."""
 
     def __init__(
         self,
         *,
-        copies: collections.abc.Iterable[global___Copy] | None = ...,
+        copies: _abc.Iterable[Global___Copy] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["copies", b"copies"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["copies", b"copies"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceWaitForCopiesResponse = ClusterServiceWaitForCopiesResponse
+Global___ClusterServiceWaitForCopiesResponse: _TypeAlias = ClusterServiceWaitForCopiesResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceBackupRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceBackupRequest(_message.Message):
     """Request of Backup."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceBackupRequest = ClusterServiceBackupRequest
+Global___ClusterServiceBackupRequest: _TypeAlias = ClusterServiceBackupRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceBackupResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceBackupResponse(_message.Message):
     """Response of Backup: one chunk of the file, in order."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    DATA_FIELD_NUMBER: builtins.int
-    TOTAL_BYTES_FIELD_NUMBER: builtins.int
-    data: builtins.bytes
+    DATA_FIELD_NUMBER: _builtins.int
+    TOTAL_BYTES_FIELD_NUMBER: _builtins.int
+    data: _builtins.bytes
     """The next bytes, at most 1 MiB."""
-    total_bytes: builtins.int
+    total_bytes: _builtins.int
     """The size of the whole file, repeated in each chunk."""
     def __init__(
         self,
         *,
-        data: builtins.bytes = ...,
-        total_bytes: builtins.int = ...,
+        data: _builtins.bytes = ...,
+        total_bytes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["data", b"data", "total_bytes", b"total_bytes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "total_bytes", b"total_bytes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceBackupResponse = ClusterServiceBackupResponse
+Global___ClusterServiceBackupResponse: _TypeAlias = ClusterServiceBackupResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceDiagnoseRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceDiagnoseRequest(_message.Message):
     """Request of Diagnose."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
     def __init__(
         self,
     ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceDiagnoseRequest = ClusterServiceDiagnoseRequest
+Global___ClusterServiceDiagnoseRequest: _TypeAlias = ClusterServiceDiagnoseRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceDiagnoseResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceDiagnoseResponse(_message.Message):
     """Response of Diagnose: one file."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    TEXT_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    TEXT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """Name of the file, such as `status.json`."""
-    text: builtins.str
+    text: _builtins.str
     """The file's content. At most 2 MiB."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        text: builtins.str = ...,
+        name: _builtins.str = ...,
+        text: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "text", b"text"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceDiagnoseResponse = ClusterServiceDiagnoseResponse
+Global___ClusterServiceDiagnoseResponse: _TypeAlias = ClusterServiceDiagnoseResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceJoinRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceJoinRequest(_message.Message):
     """Request of Join."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ADDRESSES_FIELD_NUMBER: builtins.int
-    @property
-    def addresses(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    ADDRESSES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """1 to 32 peer addresses, as in the setting `join`: HOST:PORT or srv:NAME."""
 
     def __init__(
         self,
         *,
-        addresses: collections.abc.Iterable[builtins.str] | None = ...,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["addresses", b"addresses"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceJoinRequest = ClusterServiceJoinRequest
+Global___ClusterServiceJoinRequest: _TypeAlias = ClusterServiceJoinRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceJoinResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceJoinResponse(_message.Message):
     """Response of Join."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SEEDS_FIELD_NUMBER: builtins.int
-    @property
-    def seeds(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SeedContact]:
+    SEEDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def seeds(self) -> _containers.RepeatedCompositeFieldContainer[Global___SeedContact]:
         """The outcome for each address to which the seeds resolve."""
 
     def __init__(
         self,
         *,
-        seeds: collections.abc.Iterable[global___SeedContact] | None = ...,
+        seeds: _abc.Iterable[Global___SeedContact] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["seeds", b"seeds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["seeds", b"seeds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceJoinResponse = ClusterServiceJoinResponse
+Global___ClusterServiceJoinResponse: _TypeAlias = ClusterServiceJoinResponse  # noqa: Y015
 
-@typing.final
-class SeedContact(google.protobuf.message.Message):
+@_typing.final
+class SeedContact(_message.Message):
     """The outcome of contacting one seed."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ADDRESS_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    address: builtins.str
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    address: _builtins.str
     """The address, or the name if it could not be resolved."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The member at that address. Empty after an error."""
-    error: builtins.str
+    error: _builtins.str
     """Why the seed was not joined. Empty if it was."""
     def __init__(
         self,
         *,
-        address: builtins.str = ...,
-        node_id: builtins.str = ...,
-        error: builtins.str = ...,
+        address: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "error", b"error", "node_id", b"node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "error", b"error", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SeedContact = SeedContact
+Global___SeedContact: _TypeAlias = SeedContact  # noqa: Y015
 
-@typing.final
-class ClusterServiceWatchNodeRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceWatchNodeRequest(_message.Message):
     """Request of WatchNode."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CAN_REBALANCE_FIELD_NUMBER: builtins.int
-    can_rebalance: builtins.bool
+    CAN_REBALANCE_FIELD_NUMBER: _builtins.int
+    can_rebalance: _builtins.bool
     """Whether the client may reach other nodes that suit it equally well, and so wants `should_rebalance`. Default: false."""
     def __init__(
         self,
         *,
-        can_rebalance: builtins.bool = ...,
+        can_rebalance: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["can_rebalance", b"can_rebalance"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["can_rebalance", b"can_rebalance"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceWatchNodeRequest = ClusterServiceWatchNodeRequest
+Global___ClusterServiceWatchNodeRequest: _TypeAlias = ClusterServiceWatchNodeRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceWatchNodeResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceWatchNodeResponse(_message.Message):
     """Response of WatchNode."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    IS_READY_FIELD_NUMBER: builtins.int
-    SYNC_STATUS_FIELD_NUMBER: builtins.int
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    CLIENTS_FIELD_NUMBER: builtins.int
-    FREE_WATCH_SLOTS_FIELD_NUMBER: builtins.int
-    SHOULD_RECONNECT_FIELD_NUMBER: builtins.int
-    SHOULD_REBALANCE_FIELD_NUMBER: builtins.int
-    DISK_PROBLEM_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    IS_READY_FIELD_NUMBER: _builtins.int
+    SYNC_STATUS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    FREE_WATCH_SLOTS_FIELD_NUMBER: _builtins.int
+    SHOULD_RECONNECT_FIELD_NUMBER: _builtins.int
+    SHOULD_REBALANCE_FIELD_NUMBER: _builtins.int
+    DISK_PROBLEM_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The node's ID."""
-    is_ready: builtins.bool
+    is_ready: _builtins.bool
     """Whether the node accepts writes, which the standard health check reports as SERVING."""
-    sync_status: gossip_grpc.gen.gossip.v1.common_pb2.SyncStatus.ValueType
+    sync_status: _common_pb2.SyncStatus.ValueType
     """The node's sync status."""
-    clients: builtins.int
+    clients: _builtins.int
     """The node's open WatchNode calls, including this one."""
-    free_watch_slots: builtins.int
+    free_watch_slots: _builtins.int
     """The unused slots of `max_watchers`."""
-    should_reconnect: builtins.bool
+    should_reconnect: _builtins.bool
     """Whether this connection is about to reach `max_connection_age`. After that, gRPC sends new calls over a new
     connection, which may lead to another node. To keep calls and streams at one node, open a new connection and move both.
     """
-    should_rebalance: builtins.bool
+    should_rebalance: _builtins.bool
     """Whether it is this client's turn to try one other connection. If that node is in sync, and its `clients` are under 90 %
     of this node's, move there and end this call. The node asks more clients while they do move.
     """
-    disk_problem: builtins.str
+    disk_problem: _builtins.str
     """Why the node cannot store writes: its disk is full or failing, or a commit is overdue. Empty if the disk works.
     Prefer any other node, but stay if there is none, because reads, watches and renewals still work. `is_ready` stays
     true.
     """
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
         """How long to wait for the next response before looking for another node. It grows with the number of clients."""
 
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        is_ready: builtins.bool = ...,
-        sync_status: gossip_grpc.gen.gossip.v1.common_pb2.SyncStatus.ValueType = ...,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
-        clients: builtins.int = ...,
-        free_watch_slots: builtins.int = ...,
-        should_reconnect: builtins.bool = ...,
-        should_rebalance: builtins.bool = ...,
-        disk_problem: builtins.str = ...,
+        node_id: _builtins.str = ...,
+        is_ready: _builtins.bool = ...,
+        sync_status: _common_pb2.SyncStatus.ValueType = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        clients: _builtins.int = ...,
+        free_watch_slots: _builtins.int = ...,
+        should_reconnect: _builtins.bool = ...,
+        should_rebalance: _builtins.bool = ...,
+        disk_problem: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["clients", b"clients", "disk_problem", b"disk_problem", "free_watch_slots", b"free_watch_slots", "is_ready", b"is_ready", "node_id", b"node_id", "should_rebalance", b"should_rebalance", "should_reconnect", b"should_reconnect", "sync_status", b"sync_status", "timeout", b"timeout"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "disk_problem", b"disk_problem", "free_watch_slots", b"free_watch_slots", "is_ready", b"is_ready", "node_id", b"node_id", "should_rebalance", b"should_rebalance", "should_reconnect", b"should_reconnect", "sync_status", b"sync_status", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceWatchNodeResponse = ClusterServiceWatchNodeResponse
+Global___ClusterServiceWatchNodeResponse: _TypeAlias = ClusterServiceWatchNodeResponse  # noqa: Y015
 
-@typing.final
-class ClusterServiceListClientsRequest(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceListClientsRequest(_message.Message):
     """Request of ListClients."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LIMIT_FIELD_NUMBER: builtins.int
-    limit: builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
     """The most clients to return. 0: as many as fit into 3 MiB."""
     def __init__(
         self,
         *,
-        limit: builtins.int = ...,
+        limit: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["limit", b"limit"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limit", b"limit"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceListClientsRequest = ClusterServiceListClientsRequest
+Global___ClusterServiceListClientsRequest: _TypeAlias = ClusterServiceListClientsRequest  # noqa: Y015
 
-@typing.final
-class ClusterServiceListClientsResponse(google.protobuf.message.Message):
+@_typing.final
+class ClusterServiceListClientsResponse(_message.Message):
     """Response of ListClients."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    CLIENTS_FIELD_NUMBER: builtins.int
-    OMITTED_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    CLIENTS_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The ID of the node whose clients these are."""
-    omitted: builtins.int
+    omitted: _builtins.int
     """The number of further clients, which are less busy."""
-    @property
-    def clients(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ClientInfo]:
+    @_builtins.property
+    def clients(self) -> _containers.RepeatedCompositeFieldContainer[Global___ClientInfo]:
         """The clients, by descending `time_share`."""
 
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        clients: collections.abc.Iterable[global___ClientInfo] | None = ...,
-        omitted: builtins.int = ...,
+        node_id: _builtins.str = ...,
+        clients: _abc.Iterable[Global___ClientInfo] | None = ...,
+        omitted: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["clients", b"clients", "node_id", b"node_id", "omitted", b"omitted"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clients", b"clients", "node_id", b"node_id", "omitted", b"omitted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClusterServiceListClientsResponse = ClusterServiceListClientsResponse
+Global___ClusterServiceListClientsResponse: _TypeAlias = ClusterServiceListClientsResponse  # noqa: Y015
 
-@typing.final
-class ClientInfo(google.protobuf.message.Message):
+@_typing.final
+class ClientInfo(_message.Message):
     """One client of a node: all connections from one host that have the same name, library and credential."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    LIBRARY_FIELD_NUMBER: builtins.int
-    CREDENTIAL_FIELD_NUMBER: builtins.int
-    KEY_ID_FIELD_NUMBER: builtins.int
-    KEY_POSITION_FIELD_NUMBER: builtins.int
-    CONNECTIONS_FIELD_NUMBER: builtins.int
-    STREAMS_FIELD_NUMBER: builtins.int
-    CALLS_PER_SECOND_FIELD_NUMBER: builtins.int
-    TIME_SHARE_FIELD_NUMBER: builtins.int
-    CALLS_FIELD_NUMBER: builtins.int
-    REJECTIONS_FIELD_NUMBER: builtins.int
-    AGE_FIELD_NUMBER: builtins.int
-    IDLE_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    LIBRARY_FIELD_NUMBER: _builtins.int
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    KEY_ID_FIELD_NUMBER: _builtins.int
+    KEY_POSITION_FIELD_NUMBER: _builtins.int
+    CONNECTIONS_FIELD_NUMBER: _builtins.int
+    STREAMS_FIELD_NUMBER: _builtins.int
+    CALLS_PER_SECOND_FIELD_NUMBER: _builtins.int
+    TIME_SHARE_FIELD_NUMBER: _builtins.int
+    CALLS_FIELD_NUMBER: _builtins.int
+    REJECTIONS_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    IDLE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The `name` in the client's metadata `gossip-client`, which is a URL query string. Empty if it sends none. This is
     untrusted text of at most 100 printable characters.
     """
-    address: builtins.str
+    address: _builtins.str
     """The address of its newest connection, or the IP address that a proxy gives in X-Forwarded-For."""
-    library: builtins.str
+    library: _builtins.str
     """The `library` in the same metadata, or else its user agent. Untrusted like `name`."""
-    credential: builtins.str
+    credential: _builtins.str
     """Its name in the access file or in its certificate, `cluster key` or `invalid token`. Empty if it has no credential."""
-    key_id: builtins.str
+    key_id: _builtins.str
     """The ID of the cluster key that it uses, as `gossip-grpc key list` prints it. Empty if it uses none."""
-    key_position: builtins.int
+    key_position: _builtins.int
     """The position of that key in the node's key file, from 1. 0 if it uses none, or one that has been removed."""
-    connections: builtins.int
+    connections: _builtins.int
     """Its connections that have an open call, or had one in the last 10 seconds."""
-    streams: builtins.int
+    streams: _builtins.int
     """Its open response streams, such as watches and registrations."""
-    calls_per_second: builtins.float
+    calls_per_second: _builtins.float
     """Its calls per second, over the last 5 to 15 seconds."""
-    time_share: builtins.float
+    time_share: _builtins.float
     """The share of that time which the node spent in handlers for its calls, from 0 to 1."""
-    calls: builtins.int
+    calls: _builtins.int
     """Its calls since it was first listed, including rejected ones."""
-    rejections: builtins.int
+    rejections: _builtins.int
     """Its calls that were rejected because of a credential, a permission or a limit."""
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration:
         """For how long it has been listed."""
 
-    @property
-    def idle(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def idle(self) -> _duration_pb2.Duration:
         """The time since it last began or finished a call."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        address: builtins.str = ...,
-        library: builtins.str = ...,
-        credential: builtins.str = ...,
-        key_id: builtins.str = ...,
-        key_position: builtins.int = ...,
-        connections: builtins.int = ...,
-        streams: builtins.int = ...,
-        calls_per_second: builtins.float = ...,
-        time_share: builtins.float = ...,
-        calls: builtins.int = ...,
-        rejections: builtins.int = ...,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
-        idle: google.protobuf.duration_pb2.Duration | None = ...,
+        name: _builtins.str = ...,
+        address: _builtins.str = ...,
+        library: _builtins.str = ...,
+        credential: _builtins.str = ...,
+        key_id: _builtins.str = ...,
+        key_position: _builtins.int = ...,
+        connections: _builtins.int = ...,
+        streams: _builtins.int = ...,
+        calls_per_second: _builtins.float = ...,
+        time_share: _builtins.float = ...,
+        calls: _builtins.int = ...,
+        rejections: _builtins.int = ...,
+        age: _duration_pb2.Duration | None = ...,
+        idle: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["age", b"age", "idle", b"idle"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "age", b"age", "calls", b"calls", "calls_per_second", b"calls_per_second", "connections", b"connections", "credential", b"credential", "idle", b"idle", "key_id", b"key_id", "key_position", b"key_position", "library", b"library", "name", b"name", "rejections", b"rejections", "streams", b"streams", "time_share", b"time_share"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["age", b"age", "idle", b"idle"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "age", b"age", "calls", b"calls", "calls_per_second", b"calls_per_second", "connections", b"connections", "credential", b"credential", "idle", b"idle", "key_id", b"key_id", "key_position", b"key_position", "library", b"library", "name", b"name", "rejections", b"rejections", "streams", b"streams", "time_share", b"time_share"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ClientInfo = ClientInfo
+Global___ClientInfo: _TypeAlias = ClientInfo  # noqa: Y015

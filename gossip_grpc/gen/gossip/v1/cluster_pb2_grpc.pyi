@@ -3,122 +3,83 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.cluster_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import cluster_pb2 as _cluster_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class ClusterServiceStub:
     """Status and administration of the connected node, and its view of the cluster's membership."""
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    GetStatus: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceGetStatusRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceGetStatusResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> ClusterServiceAsyncStub: ...
+    GetStatus: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceGetStatusRequest, _cluster_pb2.ClusterServiceGetStatusResponse]
     """Returns the status of this node."""
-
-    ListMembers: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListMembersRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListMembersResponse,
-    ]
+    ListMembers: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceListMembersRequest, _cluster_pb2.ClusterServiceListMembersResponse]
     """Lists the members that this node knows, including itself, ordered by node_id, a page at a time. A page token is
     valid on any node.
     """
-
-    ExplainMember: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceExplainMemberRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceExplainMemberResponse,
-    ]
+    ExplainMember: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceExplainMemberRequest, _cluster_pb2.ClusterServiceExplainMemberResponse]
     """Explains a member's status on this node: its monitors, their heartbeat statistics, and its accusers. Also says what
     is still needed to declare it dead. NOT_FOUND (reason MEMBER_NOT_FOUND) if this node knows no such member.
     """
-
-    WatchMembers: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersResponse,
-    ]
+    WatchMembers: _grpc.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceWatchMembersRequest, _cluster_pb2.ClusterServiceWatchMembersResponse]
     """Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
     KeyValueService.Watch.
     """
-
-    WatchNode: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse,
-    ]
+    WatchNode: _grpc.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceWatchNodeRequest, _cluster_pb2.ClusterServiceWatchNodeResponse]
     """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
     A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 
     The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
     """
-
-    ListClients: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse,
-    ]
+    ListClients: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceListClientsRequest, _cluster_pb2.ClusterServiceListClientsResponse]
     """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call."""
-
-    SetTags: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsResponse,
-    ]
+    SetTags: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceSetTagsRequest, _cluster_pb2.ClusterServiceSetTagsResponse]
     """Replaces the tags of this node. The new tags replicate to all nodes."""
-
-    ForgetMember: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceForgetMemberRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceForgetMemberResponse,
-    ]
+    ForgetMember: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceForgetMemberRequest, _cluster_pb2.ClusterServiceForgetMemberResponse]
     """Immediately removes (reaps) a DEAD or LEFT member from all nodes. FAILED_PRECONDITION (reason MEMBER_ALIVE) if it
     is neither. A member that returns joins again. Any of the status's `absent_members` is accepted, even a running
     voter that has lost its disk. A site with `initial_voters` continues once all were forgotten at one node.
     """
-
-    Ping: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServicePingRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServicePingResponse,
-    ]
+    Ping: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServicePingRequest, _cluster_pb2.ClusterServicePingResponse]
     """Measures the round-trip time from this node to a member. UNAVAILABLE (reason MEMBER_UNREACHABLE) if the member does
     not respond.
     """
-
-    Join: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceJoinRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceJoinResponse,
-    ]
+    Join: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceJoinRequest, _cluster_pb2.ClusterServiceJoinResponse]
     """Makes this node contact new seeds, and gossip with those of its own cluster. The node's configuration is unchanged.
     FAILED_PRECONDITION (reason JOIN_FAILED) if no seed accepts the node.
     """
-
-    Leave: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveResponse,
-    ]
+    Leave: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceLeaveRequest, _cluster_pb2.ClusterServiceLeaveResponse]
     """Makes this node leave the cluster gracefully. It notifies its peers, responds once some have acknowledged, and
     exits.
     """
-
-    LeaveAfterHandover: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse,
-    ]
+    LeaveAfterHandover: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceLeaveAfterHandoverRequest, _cluster_pb2.ClusterServiceLeaveAfterHandoverResponse]
     """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
     a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
     DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
     """
-
-    WaitForCopies: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse,
-    ]
+    WaitForCopies: _grpc.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceWaitForCopiesRequest, _cluster_pb2.ClusterServiceWaitForCopiesResponse]
     """Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
     survives the loss of this node, but can still lose a conflict against a concurrent write.
 
@@ -138,125 +99,68 @@ class ClusterServiceStub:
        fails again.
     4. A call without `session` concerns one node. Do not retry it at another address.
     """
-
-    Backup: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupResponse,
-    ]
+    Backup: _grpc.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceBackupRequest, _cluster_pb2.ClusterServiceBackupResponse]
     """Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
     meanwhile.
     """
-
-    Diagnose: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceDiagnoseRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceDiagnoseResponse,
-    ]
+    Diagnose: _grpc.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceDiagnoseRequest, _cluster_pb2.ClusterServiceDiagnoseResponse]
     """Returns diagnostic text files for a bug report. They contain status, members with explanations, configuration,
     metrics, recent log lines, running tasks, and versions. They contain no client keys or values, and no secrets
     unless those are in tags or names.
     """
 
-class ClusterServiceAsyncStub:
+@_typing.type_check_only
+class ClusterServiceAsyncStub(ClusterServiceStub):
     """Status and administration of the connected node, and its view of the cluster's membership."""
 
-    GetStatus: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceGetStatusRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceGetStatusResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    GetStatus: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceGetStatusRequest, _cluster_pb2.ClusterServiceGetStatusResponse]  # type: ignore[assignment]
     """Returns the status of this node."""
-
-    ListMembers: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListMembersRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListMembersResponse,
-    ]
+    ListMembers: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceListMembersRequest, _cluster_pb2.ClusterServiceListMembersResponse]  # type: ignore[assignment]
     """Lists the members that this node knows, including itself, ordered by node_id, a page at a time. A page token is
     valid on any node.
     """
-
-    ExplainMember: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceExplainMemberRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceExplainMemberResponse,
-    ]
+    ExplainMember: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceExplainMemberRequest, _cluster_pb2.ClusterServiceExplainMemberResponse]  # type: ignore[assignment]
     """Explains a member's status on this node: its monitors, their heartbeat statistics, and its accusers. Also says what
     is still needed to declare it dead. NOT_FOUND (reason MEMBER_NOT_FOUND) if this node knows no such member.
     """
-
-    WatchMembers: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersResponse,
-    ]
+    WatchMembers: _aio.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceWatchMembersRequest, _cluster_pb2.ClusterServiceWatchMembersResponse]  # type: ignore[assignment]
     """Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
     KeyValueService.Watch.
     """
-
-    WatchNode: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse,
-    ]
+    WatchNode: _aio.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceWatchNodeRequest, _cluster_pb2.ClusterServiceWatchNodeResponse]  # type: ignore[assignment]
     """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
     A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 
     The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
     """
-
-    ListClients: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse,
-    ]
+    ListClients: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceListClientsRequest, _cluster_pb2.ClusterServiceListClientsResponse]  # type: ignore[assignment]
     """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call."""
-
-    SetTags: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsResponse,
-    ]
+    SetTags: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceSetTagsRequest, _cluster_pb2.ClusterServiceSetTagsResponse]  # type: ignore[assignment]
     """Replaces the tags of this node. The new tags replicate to all nodes."""
-
-    ForgetMember: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceForgetMemberRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceForgetMemberResponse,
-    ]
+    ForgetMember: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceForgetMemberRequest, _cluster_pb2.ClusterServiceForgetMemberResponse]  # type: ignore[assignment]
     """Immediately removes (reaps) a DEAD or LEFT member from all nodes. FAILED_PRECONDITION (reason MEMBER_ALIVE) if it
     is neither. A member that returns joins again. Any of the status's `absent_members` is accepted, even a running
     voter that has lost its disk. A site with `initial_voters` continues once all were forgotten at one node.
     """
-
-    Ping: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServicePingRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServicePingResponse,
-    ]
+    Ping: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServicePingRequest, _cluster_pb2.ClusterServicePingResponse]  # type: ignore[assignment]
     """Measures the round-trip time from this node to a member. UNAVAILABLE (reason MEMBER_UNREACHABLE) if the member does
     not respond.
     """
-
-    Join: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceJoinRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceJoinResponse,
-    ]
+    Join: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceJoinRequest, _cluster_pb2.ClusterServiceJoinResponse]  # type: ignore[assignment]
     """Makes this node contact new seeds, and gossip with those of its own cluster. The node's configuration is unchanged.
     FAILED_PRECONDITION (reason JOIN_FAILED) if no seed accepts the node.
     """
-
-    Leave: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveResponse,
-    ]
+    Leave: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceLeaveRequest, _cluster_pb2.ClusterServiceLeaveResponse]  # type: ignore[assignment]
     """Makes this node leave the cluster gracefully. It notifies its peers, responds once some have acknowledged, and
     exits.
     """
-
-    LeaveAfterHandover: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse,
-    ]
+    LeaveAfterHandover: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceLeaveAfterHandoverRequest, _cluster_pb2.ClusterServiceLeaveAfterHandoverResponse]  # type: ignore[assignment]
     """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
     a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
     DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
     """
-
-    WaitForCopies: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse,
-    ]
+    WaitForCopies: _aio.UnaryUnaryMultiCallable[_cluster_pb2.ClusterServiceWaitForCopiesRequest, _cluster_pb2.ClusterServiceWaitForCopiesResponse]  # type: ignore[assignment]
     """Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
     survives the loss of this node, but can still lose a conflict against a concurrent write.
 
@@ -276,151 +180,143 @@ class ClusterServiceAsyncStub:
        fails again.
     4. A call without `session` concerns one node. Do not retry it at another address.
     """
-
-    Backup: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupResponse,
-    ]
+    Backup: _aio.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceBackupRequest, _cluster_pb2.ClusterServiceBackupResponse]  # type: ignore[assignment]
     """Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
     meanwhile.
     """
-
-    Diagnose: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceDiagnoseRequest,
-        gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceDiagnoseResponse,
-    ]
+    Diagnose: _aio.UnaryStreamMultiCallable[_cluster_pb2.ClusterServiceDiagnoseRequest, _cluster_pb2.ClusterServiceDiagnoseResponse]  # type: ignore[assignment]
     """Returns diagnostic text files for a bug report. They contain status, members with explanations, configuration,
     metrics, recent log lines, running tasks, and versions. They contain no client keys or values, and no secrets
     unless those are in tags or names.
     """
 
-class ClusterServiceServicer(metaclass=abc.ABCMeta):
+class ClusterServiceServicer(metaclass=_abc_1.ABCMeta):
     """Status and administration of the connected node, and its view of the cluster's membership."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetStatus(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceGetStatusRequest,
+        request: _cluster_pb2.ClusterServiceGetStatusRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceGetStatusResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceGetStatusResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceGetStatusResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceGetStatusResponse]]:
         """Returns the status of this node."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListMembers(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListMembersRequest,
+        request: _cluster_pb2.ClusterServiceListMembersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListMembersResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListMembersResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceListMembersResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceListMembersResponse]]:
         """Lists the members that this node knows, including itself, ordered by node_id, a page at a time. A page token is
         valid on any node.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ExplainMember(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceExplainMemberRequest,
+        request: _cluster_pb2.ClusterServiceExplainMemberRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceExplainMemberResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceExplainMemberResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceExplainMemberResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceExplainMemberResponse]]:
         """Explains a member's status on this node: its monitors, their heartbeat statistics, and its accusers. Also says what
         is still needed to declare it dead. NOT_FOUND (reason MEMBER_NOT_FOUND) if this node knows no such member.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WatchMembers(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersRequest,
+        request: _cluster_pb2.ClusterServiceWatchMembersRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchMembersResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_cluster_pb2.ClusterServiceWatchMembersResponse], _abc.AsyncIterator[_cluster_pb2.ClusterServiceWatchMembersResponse]]:
         """Streams a snapshot of the members, then CURRENT, then every membership change. The rules are those of
         KeyValueService.Watch.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WatchNode(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeRequest,
+        request: _cluster_pb2.ClusterServiceWatchNodeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWatchNodeResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_cluster_pb2.ClusterServiceWatchNodeResponse], _abc.AsyncIterator[_cluster_pb2.ClusterServiceWatchNodeResponse]]:
         """Streams the state of the node at the other end of this connection: immediately, when it changes, and as a heartbeat.
         A client opens it first on each connection, and then needs no health checks. It takes no slot of `max_watchers`.
 
         The stream ends with UNAVAILABLE, reason STOPPING, when the node begins to stop.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListClients(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsRequest,
+        request: _cluster_pb2.ClusterServiceListClientsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceListClientsResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceListClientsResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceListClientsResponse]]:
         """Lists the clients of this node, the busiest first. A client is listed until a minute after its last call."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def SetTags(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsRequest,
+        request: _cluster_pb2.ClusterServiceSetTagsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceSetTagsResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceSetTagsResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceSetTagsResponse]]:
         """Replaces the tags of this node. The new tags replicate to all nodes."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ForgetMember(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceForgetMemberRequest,
+        request: _cluster_pb2.ClusterServiceForgetMemberRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceForgetMemberResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceForgetMemberResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceForgetMemberResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceForgetMemberResponse]]:
         """Immediately removes (reaps) a DEAD or LEFT member from all nodes. FAILED_PRECONDITION (reason MEMBER_ALIVE) if it
         is neither. A member that returns joins again. Any of the status's `absent_members` is accepted, even a running
         voter that has lost its disk. A site with `initial_voters` continues once all were forgotten at one node.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Ping(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServicePingRequest,
+        request: _cluster_pb2.ClusterServicePingRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServicePingResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServicePingResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServicePingResponse, _abc.Awaitable[_cluster_pb2.ClusterServicePingResponse]]:
         """Measures the round-trip time from this node to a member. UNAVAILABLE (reason MEMBER_UNREACHABLE) if the member does
         not respond.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Join(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceJoinRequest,
+        request: _cluster_pb2.ClusterServiceJoinRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceJoinResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceJoinResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceJoinResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceJoinResponse]]:
         """Makes this node contact new seeds, and gossip with those of its own cluster. The node's configuration is unchanged.
         FAILED_PRECONDITION (reason JOIN_FAILED) if no seed accepts the node.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Leave(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveRequest,
+        request: _cluster_pb2.ClusterServiceLeaveRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceLeaveResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceLeaveResponse]]:
         """Makes this node leave the cluster gracefully. It notifies its peers, responds once some have acknowledged, and
         exits.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def LeaveAfterHandover(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverRequest,
+        request: _cluster_pb2.ClusterServiceLeaveAfterHandoverRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceLeaveAfterHandoverResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceLeaveAfterHandoverResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceLeaveAfterHandoverResponse]]:
         """Like Leave, but first waits until another member has confirmed all data of this node: on its disk, if this node has
         a disk. The node rejects writes during the last part of the wait, for at most 10 s at a time. After
         DEADLINE_EXCEEDED, reason COPIES_MISSING, or a cancellation, the node stays a member and accepts writes.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WaitForCopies(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesRequest,
+        request: _cluster_pb2.ClusterServiceWaitForCopiesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceWaitForCopiesResponse]]:
+    ) -> _typing.Union[_cluster_pb2.ClusterServiceWaitForCopiesResponse, _abc.Awaitable[_cluster_pb2.ClusterServiceWaitForCopiesResponse]]:
         """Waits until other members have confirmed that they hold a session's writes, like WAIT in Redis. A confirmed write
         survives the loss of this node, but can still lose a conflict against a concurrent write.
 
@@ -441,25 +337,25 @@ class ClusterServiceServicer(metaclass=abc.ABCMeta):
         4. A call without `session` concerns one node. Do not retry it at another address.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Backup(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupRequest,
+        request: _cluster_pb2.ClusterServiceBackupRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceBackupResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_cluster_pb2.ClusterServiceBackupResponse], _abc.AsyncIterator[_cluster_pb2.ClusterServiceBackupResponse]]:
         """Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
         meanwhile.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Diagnose(
         self,
-        request: gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceDiagnoseRequest,
+        request: _cluster_pb2.ClusterServiceDiagnoseRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceDiagnoseResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.cluster_pb2.ClusterServiceDiagnoseResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_cluster_pb2.ClusterServiceDiagnoseResponse], _abc.AsyncIterator[_cluster_pb2.ClusterServiceDiagnoseResponse]]:
         """Returns diagnostic text files for a bug report. They contain status, members with explanations, configuration,
         metrics, recent log lines, running tasks, and versions. They contain no client keys or values, and no secrets
         unless those are in tags or names.
         """
 
-def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_ClusterServiceServicer_to_server(servicer: ClusterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,31 +3,31 @@
 isort:skip_file
 Types that all services share: values, write IDs (dots), session tokens, and method rules."""
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.descriptor_pb2
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.internal.extension_dict
-import google.protobuf.message
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import descriptor_pb2 as _descriptor_pb2
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from google.protobuf.internal import extension_dict as _extension_dict
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _Durability:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _DurabilityEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Durability.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _DurabilityEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Durability.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     DURABILITY_UNSPECIFIED: _Durability.ValueType  # 0
     """In a request: the node's default, which is DISK with a data directory and MEMORY without. Never sent in a response."""
     DURABILITY_MEMORY: _Durability.ValueType  # 1
@@ -52,14 +52,14 @@ DURABILITY_DISK: Durability.ValueType  # 2
 """The write is on the connected node's disk, and survives a crash of that node. A node without a data directory
 rejects this level with FAILED_PRECONDITION, reason NO_DISK.
 """
-global___Durability = Durability
+Global___Durability: _TypeAlias = Durability  # noqa: Y015
 
 class _SyncStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SyncStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SyncStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SyncStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SyncStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SYNC_STATUS_UNSPECIFIED: _SyncStatus.ValueType  # 0
     """Never sent."""
     SYNC_STATUS_SYNCING: _SyncStatus.ValueType  # 1
@@ -104,14 +104,14 @@ have all left gracefully.
 """
 SYNC_STATUS_STOPPED: SyncStatus.ValueType  # 7
 """An embedded node has stopped, and serves its last state to its own process. This overrides all other values."""
-global___SyncStatus = SyncStatus
+Global___SyncStatus: _TypeAlias = SyncStatus  # noqa: Y015
 
 class _Right:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _RightEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Right.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _RightEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Right.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     RIGHT_UNSPECIFIED: _Right.ValueType  # 0
     """No client may call the method."""
     RIGHT_AUTHENTICATED: _Right.ValueType  # 1
@@ -188,14 +188,14 @@ RIGHT_READ_LOCK: Right.ValueType  # 22
 """Read access to the key that has the lock's `name`."""
 RIGHT_READ_KEYS: Right.ValueType  # 23
 """Read access to all `keys`."""
-global___Right = Right
+Global___Right: _TypeAlias = Right  # noqa: Y015
 
 class _Retry:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _RetryEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_Retry.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _RetryEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Retry.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     RETRY_UNSPECIFIED: _Retry.ValueType  # 0
     """Treat it as NEVER."""
     RETRY_READ_ONLY: _Retry.ValueType  # 1
@@ -224,81 +224,92 @@ RETRY_NEVER: Retry.ValueType  # 4
 """No: a retry could undo another client's later write."""
 RETRY_NODE_LOCAL: Retry.ValueType  # 5
 """No: the call applies to the connected node, so it would have a different effect on another node."""
-global___Retry = Retry
+Global___Retry: _TypeAlias = Retry  # noqa: Y015
 
-@typing.final
-class Value(google.protobuf.message.Message):
+@_typing.final
+class Value(_message.Message):
     """A text or binary value. Text and bytes are distinct values, so that tools can display text as text."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TEXT_FIELD_NUMBER: builtins.int
-    DATA_FIELD_NUMBER: builtins.int
-    text: builtins.str
+    TEXT_FIELD_NUMBER: _builtins.int
+    DATA_FIELD_NUMBER: _builtins.int
+    text: _builtins.str
     """UTF-8 text. May be empty."""
-    data: builtins.bytes
+    data: _builtins.bytes
     """Raw bytes. May be empty."""
     def __init__(
         self,
         *,
-        text: builtins.str = ...,
-        data: builtins.bytes = ...,
+        text: _builtins.str = ...,
+        data: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["data", b"data", "kind", b"kind", "text", b"text"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["data", b"data", "kind", b"kind", "text", b"text"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["kind", b"kind"]) -> typing.Literal["text", "data"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "kind", b"kind", "text", b"text"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["data", b"data", "kind", b"kind", "text", b"text"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_kind: _TypeAlias = _typing.Literal["text", "data"]  # noqa: Y015
+    _WhichOneofArgType_kind: _TypeAlias = _typing.Literal["kind", b"kind"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_kind) -> _WhichOneofReturnType_kind | None: ...
 
-global___Value = Value
+Global___Value: _TypeAlias = Value  # noqa: Y015
 
-@typing.final
-class Origin(google.protobuf.message.Message):
+@_typing.final
+class Origin(_message.Message):
     """A writer's identity: one generation of a node."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    GENERATION_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    GENERATION_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The node's stable ID: 1 to 128 characters of `A-Za-z0-9._-`."""
-    generation: builtins.int
+    generation: _builtins.int
     """The node's generation, which increases whenever the node starts without its previous state."""
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        generation: builtins.int = ...,
+        node_id: _builtins.str = ...,
+        generation: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["generation", b"generation", "node_id", b"node_id"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["generation", b"generation", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Origin = Origin
+Global___Origin: _TypeAlias = Origin  # noqa: Y015
 
-@typing.final
-class Dot(google.protobuf.message.Message):
+@_typing.final
+class Dot(_message.Message):
     """A write ID, which is never reused: the origin and its sequence number for the write."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ORIGIN_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    sequence: builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    sequence: _builtins.int
     """The origin's sequence number for the write. Starts at 1, and has no gaps at the origin."""
-    @property
-    def origin(self) -> global___Origin:
+    @_builtins.property
+    def origin(self) -> Global___Origin:
         """The origin that made the write."""
 
     def __init__(
         self,
         *,
-        origin: global___Origin | None = ...,
-        sequence: builtins.int = ...,
+        origin: Global___Origin | None = ...,
+        sequence: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["origin", b"origin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["origin", b"origin", "sequence", b"sequence"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Dot = Dot
+Global___Dot: _TypeAlias = Dot  # noqa: Y015
 
-@typing.final
-class Session(google.protobuf.message.Message):
+@_typing.final
+class Session(_message.Message):
     """A session token for read-your-writes consistency, which records the writes that a client has made or read. Every
     write and every Get returns one. Send it with a later call to any node: a read then reflects those writes, and a
     write wins over them.
@@ -309,24 +320,24 @@ class Session(google.protobuf.message.Message):
     fields. Dropping a token only drops its guarantees, since nodes keep no session state.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CLOCK_FIELD_NUMBER: builtins.int
-    DOTS_FIELD_NUMBER: builtins.int
-    COMPLETE_FIELD_NUMBER: builtins.int
-    EVENTS_FIELD_NUMBER: builtins.int
-    clock: builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    DOTS_FIELD_NUMBER: _builtins.int
+    COMPLETE_FIELD_NUMBER: _builtins.int
+    EVENTS_FIELD_NUMBER: _builtins.int
+    clock: _builtins.int
     """The greatest Lamport clock of the writes. At most 2^62."""
-    @property
-    def dots(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Dot]:
+    @_builtins.property
+    def dots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Dot]:
         """Individual writes, in any order. At most 1,000."""
 
-    @property
-    def complete(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Dot]:
+    @_builtins.property
+    def complete(self) -> _containers.RepeatedCompositeFieldContainer[Global___Dot]:
         """All writes of an origin up to a sequence. At most 1,000."""
 
-    @property
-    def events(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___EventRange]:
+    @_builtins.property
+    def events(self) -> _containers.RepeatedCompositeFieldContainer[Global___EventRange]:
         """The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000. Drop
         ranges only to stay at that number: WaitForCopies reports a full list as lost, because it may be incomplete.
         """
@@ -334,100 +345,111 @@ class Session(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        clock: builtins.int = ...,
-        dots: collections.abc.Iterable[global___Dot] | None = ...,
-        complete: collections.abc.Iterable[global___Dot] | None = ...,
-        events: collections.abc.Iterable[global___EventRange] | None = ...,
+        clock: _builtins.int = ...,
+        dots: _abc.Iterable[Global___Dot] | None = ...,
+        complete: _abc.Iterable[Global___Dot] | None = ...,
+        events: _abc.Iterable[Global___EventRange] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["clock", b"clock", "complete", b"complete", "dots", b"dots", "events", b"events"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "complete", b"complete", "dots", b"dots", "events", b"events"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Session = Session
+Global___Session: _TypeAlias = Session  # noqa: Y015
 
-@typing.final
-class EventRange(google.protobuf.message.Message):
+@_typing.final
+class EventRange(_message.Message):
     """All events of an origin in a range of its sequences, both ends included."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ORIGIN_FIELD_NUMBER: builtins.int
-    FIRST_FIELD_NUMBER: builtins.int
-    LAST_FIELD_NUMBER: builtins.int
-    first: builtins.int
+    ORIGIN_FIELD_NUMBER: _builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    first: _builtins.int
     """The first sequence, at least 1."""
-    last: builtins.int
+    last: _builtins.int
     """The last sequence, at least `first`."""
-    @property
-    def origin(self) -> global___Origin:
+    @_builtins.property
+    def origin(self) -> Global___Origin:
         """The origin that published the events."""
 
     def __init__(
         self,
         *,
-        origin: global___Origin | None = ...,
-        first: builtins.int = ...,
-        last: builtins.int = ...,
+        origin: Global___Origin | None = ...,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["origin", b"origin"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last", "origin", b"origin"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["origin", b"origin"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last", "origin", b"origin"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EventRange = EventRange
+Global___EventRange: _TypeAlias = EventRange  # noqa: Y015
 
-@typing.final
-class SequenceRange(google.protobuf.message.Message):
+@_typing.final
+class SequenceRange(_message.Message):
     """A range of sequences, both ends included."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FIRST_FIELD_NUMBER: builtins.int
-    LAST_FIELD_NUMBER: builtins.int
-    first: builtins.int
+    FIRST_FIELD_NUMBER: _builtins.int
+    LAST_FIELD_NUMBER: _builtins.int
+    first: _builtins.int
     """The first sequence."""
-    last: builtins.int
+    last: _builtins.int
     """The last sequence, at least `first`."""
     def __init__(
         self,
         *,
-        first: builtins.int = ...,
-        last: builtins.int = ...,
+        first: _builtins.int = ...,
+        last: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["first", b"first", "last", b"last"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["first", b"first", "last", b"last"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SequenceRange = SequenceRange
+Global___SequenceRange: _TypeAlias = SequenceRange  # noqa: Y015
 
-@typing.final
-class SyncState(google.protobuf.message.Message):
+@_typing.final
+class SyncState(_message.Message):
     """Whether a node's data is current. This is informational: the node serves reads and writes in every state except
     SYNCING.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    STATUS_FIELD_NUMBER: builtins.int
-    HAS_SYNCED_FIELD_NUMBER: builtins.int
-    HAS_MAJORITY_FIELD_NUMBER: builtins.int
-    ISOLATED_FIELD_NUMBER: builtins.int
-    AGE_FIELD_NUMBER: builtins.int
-    REACHABLE_FIELD_NUMBER: builtins.int
-    MEMBERS_FIELD_NUMBER: builtins.int
-    PROBLEM_FIELD_NUMBER: builtins.int
-    status: global___SyncStatus.ValueType
+    STATUS_FIELD_NUMBER: _builtins.int
+    HAS_SYNCED_FIELD_NUMBER: _builtins.int
+    HAS_MAJORITY_FIELD_NUMBER: _builtins.int
+    ISOLATED_FIELD_NUMBER: _builtins.int
+    AGE_FIELD_NUMBER: _builtins.int
+    REACHABLE_FIELD_NUMBER: _builtins.int
+    MEMBERS_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    status: Global___SyncStatus.ValueType
     """The summary."""
-    has_synced: builtins.bool
+    has_synced: _builtins.bool
     """Whether the node has synced with its cluster since it started, or has no cluster to sync with."""
-    has_majority: builtins.bool
+    has_majority: _builtins.bool
     """Whether the node has synced, and reaches more than half of `members` and of the cluster's voters. A minority that
     has gained new members can be IN_SYNC without it.
     """
-    isolated: builtins.bool
+    isolated: _builtins.bool
     """Whether the node should reach a peer, and reaches none."""
-    reachable: builtins.int
+    reachable: _builtins.int
     """The members that the node reaches, itself included."""
-    members: builtins.int
+    members: _builtins.int
     """The members that have not left, the node itself included."""
-    problem: builtins.str
+    problem: _builtins.str
     """Why the data may be stale, as a phrase that follows "the node". The wording may change. Empty while IN_SYNC."""
-    @property
-    def age(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def age(self) -> _duration_pb2.Duration:
         """For how long the node has been IN_SYNC, or for how long it has not. A change from one problem to another does not
         restart it.
         """
@@ -435,48 +457,55 @@ class SyncState(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        status: global___SyncStatus.ValueType = ...,
-        has_synced: builtins.bool = ...,
-        has_majority: builtins.bool = ...,
-        isolated: builtins.bool = ...,
-        age: google.protobuf.duration_pb2.Duration | None = ...,
-        reachable: builtins.int = ...,
-        members: builtins.int = ...,
-        problem: builtins.str = ...,
+        status: Global___SyncStatus.ValueType = ...,
+        has_synced: _builtins.bool = ...,
+        has_majority: _builtins.bool = ...,
+        isolated: _builtins.bool = ...,
+        age: _duration_pb2.Duration | None = ...,
+        reachable: _builtins.int = ...,
+        members: _builtins.int = ...,
+        problem: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["age", b"age"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["age", b"age", "has_majority", b"has_majority", "has_synced", b"has_synced", "isolated", b"isolated", "members", b"members", "problem", b"problem", "reachable", b"reachable", "status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["age", b"age"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["age", b"age", "has_majority", b"has_majority", "has_synced", b"has_synced", "isolated", b"isolated", "members", b"members", "problem", b"problem", "reachable", b"reachable", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SyncState = SyncState
+Global___SyncState: _TypeAlias = SyncState  # noqa: Y015
 
-@typing.final
-class MethodRule(google.protobuf.message.Message):
+@_typing.final
+class MethodRule(_message.Message):
     """A method's required permission, retry policy and request size limit."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    RIGHT_FIELD_NUMBER: builtins.int
-    RETRY_FIELD_NUMBER: builtins.int
-    CARRIES_DATA_FIELD_NUMBER: builtins.int
-    right: global___Right.ValueType
+    RIGHT_FIELD_NUMBER: _builtins.int
+    RETRY_FIELD_NUMBER: _builtins.int
+    CARRIES_DATA_FIELD_NUMBER: _builtins.int
+    right: Global___Right.ValueType
     """The permission that a client needs. If it is unset, no client may call the method."""
-    retry: global___Retry.ValueType
+    retry: Global___Retry.ValueType
     """Whether a client may retry a call that a node may already have applied."""
-    carries_data: builtins.bool
+    carries_data: _builtins.bool
     """Whether a request may be up to 8 MiB. Otherwise the limit is 1 MiB."""
     def __init__(
         self,
         *,
-        right: global___Right.ValueType = ...,
-        retry: global___Retry.ValueType = ...,
-        carries_data: builtins.bool = ...,
+        right: Global___Right.ValueType = ...,
+        retry: Global___Retry.ValueType = ...,
+        carries_data: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["carries_data", b"carries_data", "retry", b"retry", "right", b"right"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["carries_data", b"carries_data", "retry", b"retry", "right", b"right"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___MethodRule = MethodRule
+Global___MethodRule: _TypeAlias = MethodRule  # noqa: Y015
 
-RULE_FIELD_NUMBER: builtins.int
-rule: google.protobuf.internal.extension_dict._ExtensionFieldDescriptor[google.protobuf.descriptor_pb2.MethodOptions, global___MethodRule]
+RULE_FIELD_NUMBER: _builtins.int
+rule: _extension_dict._ExtensionFieldDescriptor[_descriptor_pb2.MethodOptions, Global___MethodRule]
 """A method's rule. The field number is in the private-use range, far from the numbers that applications usually
 choose.
 """

@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _CounterEventKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _CounterEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_CounterEventKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _CounterEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CounterEventKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     COUNTER_EVENT_KIND_UNSPECIFIED: _CounterEventKind.ValueType  # 0
     """Never sent."""
     COUNTER_EVENT_KIND_RESET: _CounterEventKind.ValueType  # 1
@@ -64,46 +64,50 @@ COUNTER_EVENT_KIND_SYNC: CounterEventKind.ValueType  # 30
 """The node's sync status has changed, or the node is still SYNCING. Sent only with `report_sync`. Has only `sync`,
 `cause` and, after CURRENT, `resume_token`.
 """
-global___CounterEventKind = CounterEventKind
+Global___CounterEventKind: _TypeAlias = CounterEventKind  # noqa: Y015
 
-@typing.final
-class Counter(google.protobuf.message.Message):
+@_typing.final
+class Counter(_message.Message):
     """One counter."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    EXACT_VALUE_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    EXACT_VALUE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key."""
-    value: builtins.int
+    value: _builtins.int
     """The value, clamped to int64 if concurrent increments on different nodes have overflowed it."""
-    exact_value: builtins.str
+    exact_value: _builtins.str
     """The value in decimal digits if it overflows int64; otherwise empty."""
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        value: builtins.int = ...,
-        exact_value: builtins.str = ...,
+        key: _builtins.str = ...,
+        value: _builtins.int = ...,
+        exact_value: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["exact_value", b"exact_value", "key", b"key", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["exact_value", b"exact_value", "key", b"key", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Counter = Counter
+Global___Counter: _TypeAlias = Counter  # noqa: Y015
 
-@typing.final
-class CounterServiceGetRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceGetRequest(_message.Message):
     """Request of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen. The node waits for them until shortly before
         the deadline, and then fails with DEADLINE_EXCEEDED, reason SESSION_BEHIND, and the missing writes. Absent: no
         wait.
@@ -112,65 +116,71 @@ class CounterServiceGetRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        key: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceGetRequest = CounterServiceGetRequest
+Global___CounterServiceGetRequest: _TypeAlias = CounterServiceGetRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceGetResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceGetResponse(_message.Message):
     """Response of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNTER_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    @property
-    def counter(self) -> global___Counter:
+    COUNTER_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def counter(self) -> Global___Counter:
         """The requested counter. Always set."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the increments and resets that the value reflects. Absent if there are none."""
 
     def __init__(
         self,
         *,
-        counter: global___Counter | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        counter: Global___Counter | None = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["counter", b"counter", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["counter", b"counter", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceGetResponse = CounterServiceGetResponse
+Global___CounterServiceGetResponse: _TypeAlias = CounterServiceGetResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceAddRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceAddRequest(_message.Message):
     """Request of Add."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    AMOUNT_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    amount: builtins.int
+    amount: _builtins.int
     """The amount to add. A negative amount decrements, and 0 changes nothing."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    request_id: builtins.str
+    request_id: _builtins.str
     """Idempotency key for this increment of this counter, such as a UUID. At most 128 bytes. Calls with the same ID count
     once in total, on any nodes, provided that those nodes sync within an hour and within 100,000 further increments
     with an ID. The same ID with another amount is INVALID_ARGUMENT. Empty: every call counts.
     """
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The write wins over all writes that this session has seen. The node first waits for them, as in a read. Absent: no
         wait.
         """
@@ -178,67 +188,73 @@ class CounterServiceAddRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        amount: builtins.int = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        request_id: builtins.str = ...,
+        key: _builtins.str = ...,
+        amount: _builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["amount", b"amount", "durability", b"durability", "key", b"key", "request_id", b"request_id", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["amount", b"amount", "durability", b"durability", "key", b"key", "request_id", b"request_id", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceAddRequest = CounterServiceAddRequest
+Global___CounterServiceAddRequest: _TypeAlias = CounterServiceAddRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceAddResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceAddResponse(_message.Message):
     """Response of Add."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    COUNTER_FIELD_NUMBER: builtins.int
-    REPEATED_REQUEST_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    COUNTER_FIELD_NUMBER: _builtins.int
+    REPEATED_REQUEST_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    repeated_request: builtins.bool
+    repeated_request: _builtins.bool
     """Whether an earlier call with the same `request_id` was counted, so that this one changed nothing."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if the amount was 0."""
 
-    @property
-    def counter(self) -> global___Counter:
+    @_builtins.property
+    def counter(self) -> Global___Counter:
         """The counter on this node after the increment."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        counter: global___Counter | None = ...,
-        repeated_request: builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        counter: Global___Counter | None = ...,
+        repeated_request: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["counter", b"counter", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["counter", b"counter", "durability", b"durability", "repeated_request", b"repeated_request", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "durability", b"durability", "repeated_request", b"repeated_request", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceAddResponse = CounterServiceAddResponse
+Global___CounterServiceAddResponse: _TypeAlias = CounterServiceAddResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceResetRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceResetRequest(_message.Message):
     """Request of Reset."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The write wins over all writes that this session has seen. The node first waits for them, as in a read. Absent: no
         wait.
         """
@@ -246,27 +262,30 @@ class CounterServiceResetRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        key: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceResetRequest = CounterServiceResetRequest
+Global___CounterServiceResetRequest: _TypeAlias = CounterServiceResetRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceResetResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceResetResponse(_message.Message):
     """Response of Reset."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if there was nothing to reset, and then covers the earlier resets in
         `complete`. Only an earlier reset that follows a write which this node lacks is a dot.
         """
@@ -274,1029 +293,1133 @@ class CounterServiceResetResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceResetResponse = CounterServiceResetResponse
+Global___CounterServiceResetResponse: _TypeAlias = CounterServiceResetResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceDeleteRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceDeleteRequest(_message.Message):
     """Request of Delete."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The node waits for this session's writes first, as a read does. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        key: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceDeleteRequest = CounterServiceDeleteRequest
+Global___CounterServiceDeleteRequest: _TypeAlias = CounterServiceDeleteRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceDeleteResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceDeleteResponse(_message.Message):
     """Response of Delete."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    FOUND_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    found: builtins.bool
+    found: _builtins.bool
     """Whether the node had the counter."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if there was nothing to delete, as in Reset."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        found: builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        found: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceDeleteResponse = CounterServiceDeleteResponse
+Global___CounterServiceDeleteResponse: _TypeAlias = CounterServiceDeleteResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceCompactRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceCompactRequest(_message.Message):
     """Request of Compact."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The node waits for this session's writes first, as a read does. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        key: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceCompactRequest = CounterServiceCompactRequest
+Global___CounterServiceCompactRequest: _TypeAlias = CounterServiceCompactRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceCompactResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceCompactResponse(_message.Message):
     """Response of Compact."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    SHARES_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    SHARES_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    shares: builtins.int
+    shares: _builtins.int
     """The number of shares moved. Their records are freed after `tombstone_retention`."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if there was nothing to move."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        shares: builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        shares: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "session", b"session", "shares", b"shares"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "session", b"session", "shares", b"shares"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceCompactResponse = CounterServiceCompactResponse
+Global___CounterServiceCompactResponse: _TypeAlias = CounterServiceCompactResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceLimitRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceLimitRequest(_message.Message):
     """Request of Limit."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    AMOUNT_FIELD_NUMBER: builtins.int
-    SLIDING_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    ROUND_DOWN_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    SLIDING_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    ROUND_DOWN_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    limit: builtins.int
+    limit: _builtins.int
     """The maximum number of hits in one window. Required, and not negative. 0 rejects every hit."""
-    amount: builtins.int
+    amount: _builtins.int
     """How many hits this request counts for. Not negative; 0 only reads what remains. Absent: 1."""
-    sliding: builtins.bool
+    sliding: _builtins.bool
     """Also count the previous window, weighted by the part of it that lies within one window length from now. This avoids
     a burst of twice the limit around the start of a window.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """Idempotency key, as in Add. A retry of an admitted request is admitted again without counting, in the same window
     and the next one.
     """
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    round_down: builtins.bool
+    round_down: _builtins.bool
     """With `sliding`, round the previous window's part down instead of up."""
-    @property
-    def window(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def window(self) -> _duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The node waits for this session's writes first, as a read does. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        limit: builtins.int | None = ...,
-        window: google.protobuf.duration_pb2.Duration | None = ...,
-        amount: builtins.int | None = ...,
-        sliding: builtins.bool = ...,
-        request_id: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        round_down: builtins.bool = ...,
+        key: _builtins.str = ...,
+        limit: _builtins.int | None = ...,
+        window: _duration_pb2.Duration | None = ...,
+        amount: _builtins.int | None = ...,
+        sliding: _builtins.bool = ...,
+        request_id: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        round_down: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "limit", b"limit", "session", b"session", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "durability", b"durability", "key", b"key", "limit", b"limit", "request_id", b"request_id", "round_down", b"round_down", "session", b"session", "sliding", b"sliding", "window", b"window"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_amount", b"_amount"]) -> typing.Literal["amount"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_limit", b"_limit"]) -> typing.Literal["limit"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "limit", b"limit", "session", b"session", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "durability", b"durability", "key", b"key", "limit", b"limit", "request_id", b"request_id", "round_down", b"round_down", "session", b"session", "sliding", b"sliding", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amount: _TypeAlias = _typing.Literal["amount"]  # noqa: Y015
+    _WhichOneofArgType__amount: _TypeAlias = _typing.Literal["_amount", b"_amount"]  # noqa: Y015
+    _WhichOneofReturnType__limit: _TypeAlias = _typing.Literal["limit"]  # noqa: Y015
+    _WhichOneofArgType__limit: _TypeAlias = _typing.Literal["_limit", b"_limit"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount) -> _WhichOneofReturnType__amount | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit) -> _WhichOneofReturnType__limit | None: ...
 
-global___CounterServiceLimitRequest = CounterServiceLimitRequest
+Global___CounterServiceLimitRequest: _TypeAlias = CounterServiceLimitRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceLimitResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceLimitResponse(_message.Message):
     """Response of Limit."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    ALLOWED_FIELD_NUMBER: builtins.int
-    REMAINING_FIELD_NUMBER: builtins.int
-    RESET_AFTER_FIELD_NUMBER: builtins.int
-    UNIX_MILLISECONDS_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    ALLOWED_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
+    RESET_AFTER_FIELD_NUMBER: _builtins.int
+    UNIX_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    allowed: builtins.bool
+    allowed: _builtins.bool
     """Whether the request is within the limit, and has been counted."""
-    remaining: builtins.int
+    remaining: _builtins.int
     """How many more hits the node would admit now. Not negative."""
-    unix_milliseconds: builtins.int
+    unix_milliseconds: _builtins.int
     """The node's wall clock, which selects the window, in Unix milliseconds."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if nothing was counted."""
 
-    @property
-    def reset_after(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def reset_after(self) -> _duration_pb2.Duration:
         """Time until the current window ends. If a sliding limit has rejected the request, until it would admit it."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        allowed: builtins.bool = ...,
-        remaining: builtins.int = ...,
-        reset_after: google.protobuf.duration_pb2.Duration | None = ...,
-        unix_milliseconds: builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        allowed: _builtins.bool = ...,
+        remaining: _builtins.int = ...,
+        reset_after: _duration_pb2.Duration | None = ...,
+        unix_milliseconds: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reset_after", b"reset_after", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allowed", b"allowed", "durability", b"durability", "remaining", b"remaining", "reset_after", b"reset_after", "session", b"session", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reset_after", b"reset_after", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "durability", b"durability", "remaining", b"remaining", "reset_after", b"reset_after", "session", b"session", "unix_milliseconds", b"unix_milliseconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceLimitResponse = CounterServiceLimitResponse
+Global___CounterServiceLimitResponse: _TypeAlias = CounterServiceLimitResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceAddWindowRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceAddWindowRequest(_message.Message):
     """Request of AddWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    AMOUNT_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    KEEP_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    KEEP_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    amount: builtins.int
+    amount: _builtins.int
     """The amount to add. A negative amount decrements, and 0 changes nothing."""
-    request_id: builtins.str
+    request_id: _builtins.str
     """Idempotency key, as in Add. It is known in the same window and the next one."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    limit: builtins.int
+    limit: _builtins.int
     """A rate limit with which the caller compares the new value. Near that limit, the node first collects the unreported
     hits of limiters. The amount is added in any case. Absent: the counter is no rate limit.
     """
-    @property
-    def window(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def window(self) -> _duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
 
-    @property
-    def keep(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def keep(self) -> _duration_pb2.Duration:
         """How long the window can be read after its end: 0 to ten years. The longest of its writers counts. Absent: one
         window length.
         """
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The node waits for this session's writes first, as a read does. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        amount: builtins.int = ...,
-        window: google.protobuf.duration_pb2.Duration | None = ...,
-        keep: google.protobuf.duration_pb2.Duration | None = ...,
-        request_id: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        limit: builtins.int | None = ...,
+        key: _builtins.str = ...,
+        amount: _builtins.int = ...,
+        window: _duration_pb2.Duration | None = ...,
+        keep: _duration_pb2.Duration | None = ...,
+        request_id: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        limit: _builtins.int | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_limit", b"_limit", "keep", b"keep", "limit", b"limit", "session", b"session", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_limit", b"_limit", "amount", b"amount", "durability", b"durability", "keep", b"keep", "key", b"key", "limit", b"limit", "request_id", b"request_id", "session", b"session", "window", b"window"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["_limit", b"_limit"]) -> typing.Literal["limit"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "keep", b"keep", "limit", b"limit", "session", b"session", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_limit", b"_limit", "amount", b"amount", "durability", b"durability", "keep", b"keep", "key", b"key", "limit", b"limit", "request_id", b"request_id", "session", b"session", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__limit: _TypeAlias = _typing.Literal["limit"]  # noqa: Y015
+    _WhichOneofArgType__limit: _TypeAlias = _typing.Literal["_limit", b"_limit"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit) -> _WhichOneofReturnType__limit | None: ...
 
-global___CounterServiceAddWindowRequest = CounterServiceAddWindowRequest
+Global___CounterServiceAddWindowRequest: _TypeAlias = CounterServiceAddWindowRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceAddWindowResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceAddWindowResponse(_message.Message):
     """Response of AddWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    COUNTER_FIELD_NUMBER: builtins.int
-    REPEATED_REQUEST_FIELD_NUMBER: builtins.int
-    UNIX_MILLISECONDS_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    COUNTER_FIELD_NUMBER: _builtins.int
+    REPEATED_REQUEST_FIELD_NUMBER: _builtins.int
+    UNIX_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    repeated_request: builtins.bool
+    repeated_request: _builtins.bool
     """Whether an earlier call with the same `request_id` was counted, so that this one changed nothing."""
-    unix_milliseconds: builtins.int
+    unix_milliseconds: _builtins.int
     """The node's wall clock, which selects the window, in Unix milliseconds."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if the amount was 0."""
 
-    @property
-    def counter(self) -> global___Counter:
+    @_builtins.property
+    def counter(self) -> Global___Counter:
         """The current window after the increment, as this node knows it."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        counter: global___Counter | None = ...,
-        repeated_request: builtins.bool = ...,
-        unix_milliseconds: builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        counter: Global___Counter | None = ...,
+        repeated_request: _builtins.bool = ...,
+        unix_milliseconds: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["counter", b"counter", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["counter", b"counter", "durability", b"durability", "repeated_request", b"repeated_request", "session", b"session", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "durability", b"durability", "repeated_request", b"repeated_request", "session", b"session", "unix_milliseconds", b"unix_milliseconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceAddWindowResponse = CounterServiceAddWindowResponse
+Global___CounterServiceAddWindowResponse: _TypeAlias = CounterServiceAddWindowResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceGetWindowRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceGetWindowRequest(_message.Message):
     """Request of GetWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    AGO_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    AGO_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    ago: builtins.int
+    ago: _builtins.int
     """0 for the current window, 1 for the one before it, and so on. Not negative."""
-    @property
-    def window(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def window(self) -> _duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least what this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        window: google.protobuf.duration_pb2.Duration | None = ...,
-        ago: builtins.int = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        key: _builtins.str = ...,
+        window: _duration_pb2.Duration | None = ...,
+        ago: _builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ago", b"ago", "key", b"key", "session", b"session", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago", b"ago", "key", b"key", "session", b"session", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceGetWindowRequest = CounterServiceGetWindowRequest
+Global___CounterServiceGetWindowRequest: _TypeAlias = CounterServiceGetWindowRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceGetWindowResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceGetWindowResponse(_message.Message):
     """Response of GetWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNTER_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    END_TIME_FIELD_NUMBER: builtins.int
-    @property
-    def counter(self) -> global___Counter:
+    COUNTER_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def counter(self) -> Global___Counter:
         """The window's total. Always set."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the increments that were read. Absent if the window has none."""
 
-    @property
-    def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def end_time(self) -> _timestamp_pb2.Timestamp:
         """When the window ends or has ended."""
 
     def __init__(
         self,
         *,
-        counter: global___Counter | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        end_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        counter: Global___Counter | None = ...,
+        session: _common_pb2.Session | None = ...,
+        end_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["counter", b"counter", "end_time", b"end_time", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["counter", b"counter", "end_time", b"end_time", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "end_time", b"end_time", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "end_time", b"end_time", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceGetWindowResponse = CounterServiceGetWindowResponse
+Global___CounterServiceGetWindowResponse: _TypeAlias = CounterServiceGetWindowResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceResetWindowRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceResetWindowRequest(_message.Message):
     """Request of ResetWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    SKIP_REPORTS_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    SKIP_REPORTS_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    skip_reports: builtins.bool
+    skip_reports: _builtins.bool
     """Do not wait for the reports of limiters. To reset many keys quickly, set this in all calls but the first."""
-    @property
-    def window(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def window(self) -> _duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The node waits for this session's writes first, as a read does. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        window: google.protobuf.duration_pb2.Duration | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        skip_reports: builtins.bool = ...,
+        key: _builtins.str = ...,
+        window: _duration_pb2.Duration | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        skip_reports: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "key", b"key", "session", b"session", "skip_reports", b"skip_reports", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "key", b"key", "session", b"session", "skip_reports", b"skip_reports", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceResetWindowRequest = CounterServiceResetWindowRequest
+Global___CounterServiceResetWindowRequest: _TypeAlias = CounterServiceResetWindowRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceResetWindowResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceResetWindowResponse(_message.Message):
     """Response of ResetWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if there was nothing to reset, as in Reset."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceResetWindowResponse = CounterServiceResetWindowResponse
+Global___CounterServiceResetWindowResponse: _TypeAlias = CounterServiceResetWindowResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceListWindowRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceListWindowRequest(_message.Message):
     """Request of ListWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    AGO_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    AGO_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    ago: builtins.int
+    ago: _builtins.int
     """0 for the current window, 1 for the one before it, and so on. Not negative."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum counters per page, as in List."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`. Each page reads the window that is `ago` at that moment."""
-    @property
-    def window(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def window(self) -> _duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days, rounded up to milliseconds. Required."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least what this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        window: google.protobuf.duration_pb2.Duration | None = ...,
-        ago: builtins.int = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        prefix: _builtins.str = ...,
+        window: _duration_pb2.Duration | None = ...,
+        ago: _builtins.int = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ago", b"ago", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session", "window", b"window"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ago", b"ago", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceListWindowRequest = CounterServiceListWindowRequest
+Global___CounterServiceListWindowRequest: _TypeAlias = CounterServiceListWindowRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceListWindowResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceListWindowResponse(_message.Message):
     """Response of ListWindow."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNTERS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    WINDOW_LENGTHS_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    WINDOW_LENGTHS_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def counters(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Counter]:
+    @_builtins.property
+    def counters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Counter]:
         """The counters in order of their keys (by Unicode code point)."""
 
-    @property
-    def window_lengths(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[google.protobuf.duration_pb2.Duration]:
+    @_builtins.property
+    def window_lengths(self) -> _containers.RepeatedCompositeFieldContainer[_duration_pb2.Duration]:
         """Up to 1,000 window lengths of which the node holds a counter with the prefix."""
 
     def __init__(
         self,
         *,
-        counters: collections.abc.Iterable[global___Counter] | None = ...,
-        next_page_token: builtins.str = ...,
-        window_lengths: collections.abc.Iterable[google.protobuf.duration_pb2.Duration] | None = ...,
+        counters: _abc.Iterable[Global___Counter] | None = ...,
+        next_page_token: _builtins.str = ...,
+        window_lengths: _abc.Iterable[_duration_pb2.Duration] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["counters", b"counters", "next_page_token", b"next_page_token", "window_lengths", b"window_lengths"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "next_page_token", b"next_page_token", "window_lengths", b"window_lengths"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceListWindowResponse = CounterServiceListWindowResponse
+Global___CounterServiceListWindowResponse: _TypeAlias = CounterServiceListWindowResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceListRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceListRequest(_message.Message):
     """Request of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum counters per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, for the same prefix. Empty for the first page."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        prefix: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceListRequest = CounterServiceListRequest
+Global___CounterServiceListRequest: _TypeAlias = CounterServiceListRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceListResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceListResponse(_message.Message):
     """Response of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    COUNTERS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    COUNTERS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def counters(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Counter]:
+    @_builtins.property
+    def counters(self) -> _containers.RepeatedCompositeFieldContainer[Global___Counter]:
         """The counters in order of their keys (by Unicode code point)."""
 
     def __init__(
         self,
         *,
-        counters: collections.abc.Iterable[global___Counter] | None = ...,
-        next_page_token: builtins.str = ...,
+        counters: _abc.Iterable[Global___Counter] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["counters", b"counters", "next_page_token", b"next_page_token"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["counters", b"counters", "next_page_token", b"next_page_token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceListResponse = CounterServiceListResponse
+Global___CounterServiceListResponse: _TypeAlias = CounterServiceListResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceWatchRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceWatchRequest(_message.Message):
     """Request of Watch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    REPORT_SYNC_FIELD_NUMBER: builtins.int
-    ALLOW_BATCHES_FIELD_NUMBER: builtins.int
-    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    REPORT_SYNC_FIELD_NUMBER: _builtins.int
+    ALLOW_BATCHES_FIELD_NUMBER: _builtins.int
+    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """As in KeyValueService.Watch. Empty for a new watch."""
-    report_sync: builtins.bool
+    report_sync: _builtins.bool
     """Whether to send SYNC whenever the node's sync status changes. Default: false."""
-    allow_batches: builtins.bool
+    allow_batches: _builtins.bool
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
-    batch_interval_milliseconds: builtins.int
+    batch_interval_milliseconds: _builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.
     """
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The snapshot reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        resume_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        report_sync: builtins.bool = ...,
-        allow_batches: builtins.bool = ...,
-        batch_interval_milliseconds: builtins.int = ...,
+        prefix: _builtins.str = ...,
+        resume_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        report_sync: _builtins.bool = ...,
+        allow_batches: _builtins.bool = ...,
+        batch_interval_milliseconds: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceWatchRequest = CounterServiceWatchRequest
+Global___CounterServiceWatchRequest: _TypeAlias = CounterServiceWatchRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceWatchResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceWatchResponse(_message.Message):
     """Response of Watch: one event."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    COUNTER_FIELD_NUMBER: builtins.int
-    OLD_COUNTER_FIELD_NUMBER: builtins.int
-    DOT_FIELD_NUMBER: builtins.int
-    CLOCK_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    OBSERVE_TIME_FIELD_NUMBER: builtins.int
-    DELETED_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    BATCH_FIELD_NUMBER: builtins.int
-    kind: global___CounterEventKind.ValueType
+    KIND_FIELD_NUMBER: _builtins.int
+    COUNTER_FIELD_NUMBER: _builtins.int
+    OLD_COUNTER_FIELD_NUMBER: _builtins.int
+    DOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    OBSERVE_TIME_FIELD_NUMBER: _builtins.int
+    DELETED_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    kind: Global___CounterEventKind.ValueType
     """The kind of event."""
-    clock: builtins.int
+    clock: _builtins.int
     """Lamport clock of that write."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """The token that resumes the watch after this event. Empty before CURRENT."""
-    cause: builtins.str
+    cause: _builtins.str
     """In RESET and CURRENT: a human-readable cause."""
-    deleted: builtins.bool
+    deleted: _builtins.bool
     """In CHANGED: the counter has been deleted. Its value is 0, and listings no longer have it."""
-    @property
-    def counter(self) -> global___Counter:
+    @_builtins.property
+    def counter(self) -> Global___Counter:
         """The counter after the event. Absent in RESET and CURRENT."""
 
-    @property
-    def old_counter(self) -> global___Counter:
+    @_builtins.property
+    def old_counter(self) -> Global___Counter:
         """The counter before the event. Absent in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def dot(self) -> _common_pb2.Dot:
         """The write that caused the event. Absent in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def observe_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def observe_time(self) -> _timestamp_pb2.Timestamp:
         """When the node observed the change, by its clock, in whole milliseconds. Absent in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """In CURRENT and SYNC: the node's sync state."""
 
-    @property
-    def batch(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___CounterServiceWatchResponse]:
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___CounterServiceWatchResponse]:
         """With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields."""
 
     def __init__(
         self,
         *,
-        kind: global___CounterEventKind.ValueType = ...,
-        counter: global___Counter | None = ...,
-        old_counter: global___Counter | None = ...,
-        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        clock: builtins.int = ...,
-        resume_token: builtins.str = ...,
-        cause: builtins.str = ...,
-        observe_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        deleted: builtins.bool = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        batch: collections.abc.Iterable[global___CounterServiceWatchResponse] | None = ...,
+        kind: Global___CounterEventKind.ValueType = ...,
+        counter: Global___Counter | None = ...,
+        old_counter: Global___Counter | None = ...,
+        dot: _common_pb2.Dot | None = ...,
+        clock: _builtins.int = ...,
+        resume_token: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        observe_time: _timestamp_pb2.Timestamp | None = ...,
+        deleted: _builtins.bool = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        batch: _abc.Iterable[Global___CounterServiceWatchResponse] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["counter", b"counter", "dot", b"dot", "observe_time", b"observe_time", "old_counter", b"old_counter", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch", "cause", b"cause", "clock", b"clock", "counter", b"counter", "deleted", b"deleted", "dot", b"dot", "kind", b"kind", "observe_time", b"observe_time", "old_counter", b"old_counter", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["counter", b"counter", "dot", b"dot", "observe_time", b"observe_time", "old_counter", b"old_counter", "sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "cause", b"cause", "clock", b"clock", "counter", b"counter", "deleted", b"deleted", "dot", b"dot", "kind", b"kind", "observe_time", b"observe_time", "old_counter", b"old_counter", "resume_token", b"resume_token", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceWatchResponse = CounterServiceWatchResponse
+Global___CounterServiceWatchResponse: _TypeAlias = CounterServiceWatchResponse  # noqa: Y015
 
-@typing.final
-class LimitEntry(google.protobuf.message.Message):
+@_typing.final
+class LimitEntry(_message.Message):
     """One request of LimitBatch. The fields are those of Limit."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    WINDOW_FIELD_NUMBER: builtins.int
-    AMOUNT_FIELD_NUMBER: builtins.int
-    SLIDING_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    WINDOW_FIELD_NUMBER: _builtins.int
+    AMOUNT_FIELD_NUMBER: _builtins.int
+    SLIDING_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    limit: builtins.int
+    limit: _builtins.int
     """The maximum number of hits in one window. Required, and not negative."""
-    amount: builtins.int
+    amount: _builtins.int
     """How many hits this request counts for. Not negative. Absent: 1."""
-    sliding: builtins.bool
+    sliding: _builtins.bool
     """Also count the weighted previous window."""
-    @property
-    def window(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def window(self) -> _duration_pb2.Duration:
         """The length of the window: 1 ms to 366 days. Required."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        limit: builtins.int | None = ...,
-        window: google.protobuf.duration_pb2.Duration | None = ...,
-        amount: builtins.int | None = ...,
-        sliding: builtins.bool = ...,
+        key: _builtins.str = ...,
+        limit: _builtins.int | None = ...,
+        window: _duration_pb2.Duration | None = ...,
+        amount: _builtins.int | None = ...,
+        sliding: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "limit", b"limit", "window", b"window"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "key", b"key", "limit", b"limit", "sliding", b"sliding", "window", b"window"]) -> None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_amount", b"_amount"]) -> typing.Literal["amount"] | None: ...
-    @typing.overload
-    def WhichOneof(self, oneof_group: typing.Literal["_limit", b"_limit"]) -> typing.Literal["limit"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "limit", b"limit", "window", b"window"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_amount", b"_amount", "_limit", b"_limit", "amount", b"amount", "key", b"key", "limit", b"limit", "sliding", b"sliding", "window", b"window"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__amount: _TypeAlias = _typing.Literal["amount"]  # noqa: Y015
+    _WhichOneofArgType__amount: _TypeAlias = _typing.Literal["_amount", b"_amount"]  # noqa: Y015
+    _WhichOneofReturnType__limit: _TypeAlias = _typing.Literal["limit"]  # noqa: Y015
+    _WhichOneofArgType__limit: _TypeAlias = _typing.Literal["_limit", b"_limit"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__amount) -> _WhichOneofReturnType__amount | None: ...
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__limit) -> _WhichOneofReturnType__limit | None: ...
 
-global___LimitEntry = LimitEntry
+Global___LimitEntry: _TypeAlias = LimitEntry  # noqa: Y015
 
-@typing.final
-class LimitOutcome(google.protobuf.message.Message):
+@_typing.final
+class LimitOutcome(_message.Message):
     """The outcome of one entry of LimitBatch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ALLOWED_FIELD_NUMBER: builtins.int
-    REMAINING_FIELD_NUMBER: builtins.int
-    RESET_AFTER_FIELD_NUMBER: builtins.int
-    NODE_FULL_FIELD_NUMBER: builtins.int
-    allowed: builtins.bool
+    ALLOWED_FIELD_NUMBER: _builtins.int
+    REMAINING_FIELD_NUMBER: _builtins.int
+    RESET_AFTER_FIELD_NUMBER: _builtins.int
+    NODE_FULL_FIELD_NUMBER: _builtins.int
+    allowed: _builtins.bool
     """Whether the request is within the limit, and has been counted."""
-    remaining: builtins.int
+    remaining: _builtins.int
     """How many more hits the node would admit now. Not negative."""
-    node_full: builtins.bool
+    node_full: _builtins.bool
     """The request was neither checked nor counted, because its key is new and the node has reached `max_records`."""
-    @property
-    def reset_after(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def reset_after(self) -> _duration_pb2.Duration:
         """Time until the current window ends. If a sliding limit has rejected the request, until it would admit it."""
 
     def __init__(
         self,
         *,
-        allowed: builtins.bool = ...,
-        remaining: builtins.int = ...,
-        reset_after: google.protobuf.duration_pb2.Duration | None = ...,
-        node_full: builtins.bool = ...,
+        allowed: _builtins.bool = ...,
+        remaining: _builtins.int = ...,
+        reset_after: _duration_pb2.Duration | None = ...,
+        node_full: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["reset_after", b"reset_after"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allowed", b"allowed", "node_full", b"node_full", "remaining", b"remaining", "reset_after", b"reset_after"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["reset_after", b"reset_after"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowed", b"allowed", "node_full", b"node_full", "remaining", b"remaining", "reset_after", b"reset_after"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___LimitOutcome = LimitOutcome
+Global___LimitOutcome: _TypeAlias = LimitOutcome  # noqa: Y015
 
-@typing.final
-class CounterServiceLimitBatchRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceLimitBatchRequest(_message.Message):
     """Request of LimitBatch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: builtins.int
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LimitEntry]:
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitEntry]:
         """At most 1,000 entries. A key may occur several times."""
 
     def __init__(
         self,
         *,
-        entries: collections.abc.Iterable[global___LimitEntry] | None = ...,
+        entries: _abc.Iterable[Global___LimitEntry] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["entries", b"entries"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceLimitBatchRequest = CounterServiceLimitBatchRequest
+Global___CounterServiceLimitBatchRequest: _TypeAlias = CounterServiceLimitBatchRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceLimitBatchResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceLimitBatchResponse(_message.Message):
     """Response of LimitBatch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    OUTCOMES_FIELD_NUMBER: builtins.int
-    @property
-    def outcomes(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___LimitOutcome]:
+    OUTCOMES_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def outcomes(self) -> _containers.RepeatedCompositeFieldContainer[Global___LimitOutcome]:
         """One outcome for each entry, in the same order."""
 
     def __init__(
         self,
         *,
-        outcomes: collections.abc.Iterable[global___LimitOutcome] | None = ...,
+        outcomes: _abc.Iterable[Global___LimitOutcome] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["outcomes", b"outcomes"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["outcomes", b"outcomes"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceLimitBatchResponse = CounterServiceLimitBatchResponse
+Global___CounterServiceLimitBatchResponse: _TypeAlias = CounterServiceLimitBatchResponse  # noqa: Y015
 
-@typing.final
-class HitReport(google.protobuf.message.Message):
+@_typing.final
+class HitReport(_message.Message):
     """A limiter's report about one rate limit in one window."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    LIMIT_FIELD_NUMBER: builtins.int
-    WINDOW_MILLISECONDS_FIELD_NUMBER: builtins.int
-    WINDOW_NUMBER_FIELD_NUMBER: builtins.int
-    SLIDING_FIELD_NUMBER: builtins.int
-    SUFFIX_FIELD_NUMBER: builtins.int
-    KEYS_FIELD_NUMBER: builtins.int
-    HITS_FIELD_NUMBER: builtins.int
-    WANTS_ALLOWANCE_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    limit: builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    WINDOW_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    WINDOW_NUMBER_FIELD_NUMBER: _builtins.int
+    SLIDING_FIELD_NUMBER: _builtins.int
+    SUFFIX_FIELD_NUMBER: _builtins.int
+    KEYS_FIELD_NUMBER: _builtins.int
+    HITS_FIELD_NUMBER: _builtins.int
+    WANTS_ALLOWANCE_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    limit: _builtins.int
     """The maximum number of hits per key and window. Not negative."""
-    window_milliseconds: builtins.int
+    window_milliseconds: _builtins.int
     """The length of the window: 1 ms to 366 days."""
-    window_number: builtins.int
+    window_number: _builtins.int
     """The node's Unix time in milliseconds divided by the length, rounded down. Hits in a window that is more than one
     away from the current window are discarded.
     """
-    sliding: builtins.bool
+    sliding: _builtins.bool
     """Whether the limit also counts the weighted previous window."""
-    suffix: builtins.str
+    suffix: _builtins.str
     """The limit applies only to keys that end with this text. May be empty."""
-    wants_allowance: builtins.bool
+    wants_allowance: _builtins.bool
     """Whether the limiter wants an allowance. If not, or if a request omits this report, the allowance is returned."""
-    cursor: builtins.int
+    cursor: _builtins.int
     """`cursor` of the last allowance for this limit and window, or 0. It confirms that the limiter has stopped admitting
     the keys recalled so far, and that this request has their last hits.
     """
-    @property
-    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Distinct keys, each including the request's prefix and the suffix. At most 10,000 in all reports of a request."""
 
-    @property
-    def hits(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def hits(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each key, the hits since the previous request: 1 to 2^40."""
 
     def __init__(
         self,
         *,
-        limit: builtins.int = ...,
-        window_milliseconds: builtins.int = ...,
-        window_number: builtins.int = ...,
-        sliding: builtins.bool = ...,
-        suffix: builtins.str = ...,
-        keys: collections.abc.Iterable[builtins.str] | None = ...,
-        hits: collections.abc.Iterable[builtins.int] | None = ...,
-        wants_allowance: builtins.bool = ...,
-        cursor: builtins.int = ...,
+        limit: _builtins.int = ...,
+        window_milliseconds: _builtins.int = ...,
+        window_number: _builtins.int = ...,
+        sliding: _builtins.bool = ...,
+        suffix: _builtins.str = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        hits: _abc.Iterable[_builtins.int] | None = ...,
+        wants_allowance: _builtins.bool = ...,
+        cursor: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "hits", b"hits", "keys", b"keys", "limit", b"limit", "sliding", b"sliding", "suffix", b"suffix", "wants_allowance", b"wants_allowance", "window_milliseconds", b"window_milliseconds", "window_number", b"window_number"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "hits", b"hits", "keys", b"keys", "limit", b"limit", "sliding", b"sliding", "suffix", b"suffix", "wants_allowance", b"wants_allowance", "window_milliseconds", b"window_milliseconds", "window_number", b"window_number"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HitReport = HitReport
+Global___HitReport: _TypeAlias = HitReport  # noqa: Y015
 
-@typing.final
-class Allowance(google.protobuf.message.Message):
+@_typing.final
+class Allowance(_message.Message):
     """The node's response to one HitReport."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    HITS_FIELD_NUMBER: builtins.int
-    RECALLED_KEYS_FIELD_NUMBER: builtins.int
-    CURSOR_FIELD_NUMBER: builtins.int
-    TOTALS_FIELD_NUMBER: builtins.int
-    PREVIOUS_TOTALS_FIELD_NUMBER: builtins.int
-    hits: builtins.int
+    HITS_FIELD_NUMBER: _builtins.int
+    RECALLED_KEYS_FIELD_NUMBER: _builtins.int
+    CURSOR_FIELD_NUMBER: _builtins.int
+    TOTALS_FIELD_NUMBER: _builtins.int
+    PREVIOUS_TOTALS_FIELD_NUMBER: _builtins.int
+    hits: _builtins.int
     """How many hits of each key the limiter may have admitted without a response to their report. May be 0."""
-    cursor: builtins.int
+    cursor: _builtins.int
     """An opaque position in the list of recalled keys, for the next report."""
-    @property
-    def recalled_keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def recalled_keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Keys near their limit, to which no allowance applies for the rest of the window, in addition to those of earlier
         responses. Call Limit for them. If there are any, send the next request immediately.
         """
 
-    @property
-    def totals(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def totals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For each reported key, the total of its window, including the reported hits; -1 if they were discarded."""
 
-    @property
-    def previous_totals(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def previous_totals(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """With `sliding`, the total of each reported key in the previous window."""
 
     def __init__(
         self,
         *,
-        hits: builtins.int = ...,
-        recalled_keys: collections.abc.Iterable[builtins.str] | None = ...,
-        cursor: builtins.int = ...,
-        totals: collections.abc.Iterable[builtins.int] | None = ...,
-        previous_totals: collections.abc.Iterable[builtins.int] | None = ...,
+        hits: _builtins.int = ...,
+        recalled_keys: _abc.Iterable[_builtins.str] | None = ...,
+        cursor: _builtins.int = ...,
+        totals: _abc.Iterable[_builtins.int] | None = ...,
+        previous_totals: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["cursor", b"cursor", "hits", b"hits", "previous_totals", b"previous_totals", "recalled_keys", b"recalled_keys", "totals", b"totals"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cursor", b"cursor", "hits", b"hits", "previous_totals", b"previous_totals", "recalled_keys", b"recalled_keys", "totals", b"totals"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Allowance = Allowance
+Global___Allowance: _TypeAlias = Allowance  # noqa: Y015
 
-@typing.final
-class CounterServiceReportHitsRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceReportHitsRequest(_message.Message):
     """Request of ReportHits."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    LIMITER_ID_FIELD_NUMBER: builtins.int
-    SEQUENCE_FIELD_NUMBER: builtins.int
-    REPORTS_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    LIMITER_ID_FIELD_NUMBER: _builtins.int
+    SEQUENCE_FIELD_NUMBER: _builtins.int
+    REPORTS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """The prefix of all keys of the limiter. May be empty."""
-    limiter_id: builtins.str
+    limiter_id: _builtins.str
     """A random ID of the limiter, 1 to 128 bytes. A forked process needs a new one."""
-    sequence: builtins.int
+    sequence: _builtins.int
     """Starts at 1, and grows after each response. A retry has the same sequence, keys, hits and cursors."""
-    @property
-    def reports(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HitReport]:
+    @_builtins.property
+    def reports(self) -> _containers.RepeatedCompositeFieldContainer[Global___HitReport]:
         """At most 256 reports, each about a different limit or window."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        limiter_id: builtins.str = ...,
-        sequence: builtins.int = ...,
-        reports: collections.abc.Iterable[global___HitReport] | None = ...,
+        prefix: _builtins.str = ...,
+        limiter_id: _builtins.str = ...,
+        sequence: _builtins.int = ...,
+        reports: _abc.Iterable[Global___HitReport] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["limiter_id", b"limiter_id", "prefix", b"prefix", "reports", b"reports", "sequence", b"sequence"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limiter_id", b"limiter_id", "prefix", b"prefix", "reports", b"reports", "sequence", b"sequence"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceReportHitsRequest = CounterServiceReportHitsRequest
+Global___CounterServiceReportHitsRequest: _TypeAlias = CounterServiceReportHitsRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceReportHitsResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceReportHitsResponse(_message.Message):
     """Response of ReportHits."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ALLOWANCES_FIELD_NUMBER: builtins.int
-    LEASE_MILLISECONDS_FIELD_NUMBER: builtins.int
-    UNIX_MILLISECONDS_FIELD_NUMBER: builtins.int
-    RESET_VERSION_FIELD_NUMBER: builtins.int
-    LONGEST_KEY_BYTES_FIELD_NUMBER: builtins.int
-    lease_milliseconds: builtins.int
+    ALLOWANCES_FIELD_NUMBER: _builtins.int
+    LEASE_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    UNIX_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    RESET_VERSION_FIELD_NUMBER: _builtins.int
+    LONGEST_KEY_BYTES_FIELD_NUMBER: _builtins.int
+    lease_milliseconds: _builtins.int
     """How long the allowances are valid, counted from when the request was sent."""
-    unix_milliseconds: builtins.int
+    unix_milliseconds: _builtins.int
     """The node's wall clock, in Unix milliseconds."""
-    reset_version: builtins.int
+    reset_version: _builtins.int
     """Changes when a window is reset or decremented. Until then, and within the lease, a limiter may repeat a rejection by
     Limit for its `reset_after`.
     """
-    longest_key_bytes: builtins.int
+    longest_key_bytes: _builtins.int
     """No allowance applies to a longer key, which the node would reject."""
-    @property
-    def allowances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Allowance]:
+    @_builtins.property
+    def allowances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Allowance]:
         """One allowance for each report, in the same order."""
 
     def __init__(
         self,
         *,
-        allowances: collections.abc.Iterable[global___Allowance] | None = ...,
-        lease_milliseconds: builtins.int = ...,
-        unix_milliseconds: builtins.int = ...,
-        reset_version: builtins.int = ...,
-        longest_key_bytes: builtins.int = ...,
+        allowances: _abc.Iterable[Global___Allowance] | None = ...,
+        lease_milliseconds: _builtins.int = ...,
+        unix_milliseconds: _builtins.int = ...,
+        reset_version: _builtins.int = ...,
+        longest_key_bytes: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["allowances", b"allowances", "lease_milliseconds", b"lease_milliseconds", "longest_key_bytes", b"longest_key_bytes", "reset_version", b"reset_version", "unix_milliseconds", b"unix_milliseconds"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allowances", b"allowances", "lease_milliseconds", b"lease_milliseconds", "longest_key_bytes", b"longest_key_bytes", "reset_version", b"reset_version", "unix_milliseconds", b"unix_milliseconds"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceReportHitsResponse = CounterServiceReportHitsResponse
+Global___CounterServiceReportHitsResponse: _TypeAlias = CounterServiceReportHitsResponse  # noqa: Y015
 
-@typing.final
-class CounterServiceWatchRecallsRequest(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceWatchRecallsRequest(_message.Message):
     """Request of WatchRecalls."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    LIMITER_ID_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    LIMITER_ID_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """As in ReportHits."""
-    limiter_id: builtins.str
+    limiter_id: _builtins.str
     """As in ReportHits. A new stream with this ID ends the previous one."""
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        limiter_id: builtins.str = ...,
+        prefix: _builtins.str = ...,
+        limiter_id: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["limiter_id", b"limiter_id", "prefix", b"prefix"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["limiter_id", b"limiter_id", "prefix", b"prefix"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceWatchRecallsRequest = CounterServiceWatchRecallsRequest
+Global___CounterServiceWatchRecallsRequest: _TypeAlias = CounterServiceWatchRecallsRequest  # noqa: Y015
 
-@typing.final
-class CounterServiceWatchRecallsResponse(google.protobuf.message.Message):
+@_typing.final
+class CounterServiceWatchRecallsResponse(_message.Message):
     """Response of WatchRecalls."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REPORT_NOW_FIELD_NUMBER: builtins.int
-    report_now: builtins.bool
+    REPORT_NOW_FIELD_NUMBER: _builtins.int
+    report_now: _builtins.bool
     """Whether the limiter should report now. False in a keepalive message."""
     def __init__(
         self,
         *,
-        report_now: builtins.bool = ...,
+        report_now: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["report_now", b"report_now"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["report_now", b"report_now"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___CounterServiceWatchRecallsResponse = CounterServiceWatchRecallsResponse
+Global___CounterServiceWatchRecallsResponse: _TypeAlias = CounterServiceWatchRecallsResponse  # noqa: Y015

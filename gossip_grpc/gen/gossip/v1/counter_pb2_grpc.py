@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as gossip_dot_v1_dot_counter__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/counter_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/counter_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class CounterServiceStub(object):
+class CounterServiceStub:
     """Replicated PN-counters. Each node increments its own share of a counter, and the value is the sum of all shares, so
     concurrent increments are never lost. A counter that does not exist reads as 0.
 
@@ -117,7 +117,7 @@ class CounterServiceStub(object):
                 _registered_method=True)
 
 
-class CounterServiceServicer(object):
+class CounterServiceServicer:
     """Replicated PN-counters. Each node increments its own share of a counter, and the value is the sum of all shares, so
     concurrent increments are never lost. A counter that does not exist reads as 0.
 
@@ -329,7 +329,7 @@ def add_CounterServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class CounterService(object):
+class CounterService:
     """Replicated PN-counters. Each node increments its own share of a counter, and the value is the sum of all shares, so
     concurrent increments are never lost. A counter that does not exist reads as 0.
 

@@ -3,19 +3,28 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.counter_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import counter_pb2 as _counter_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class CounterServiceStub:
     """Replicated PN-counters. Each node increments its own share of a counter, and the value is the sum of all shares, so
@@ -26,120 +35,65 @@ class CounterServiceStub:
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Get: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> CounterServiceAsyncStub: ...
+    Get: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceGetRequest, _counter_pb2.CounterServiceGetResponse]
     """Reads a counter's value on this node."""
-
-    Add: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddResponse,
-    ]
+    Add: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceAddRequest, _counter_pb2.CounterServiceAddResponse]
     """Increments or decrements a counter. If the outcome is unknown, retry only with the same `request_id`, which makes
     the call idempotent on any node. OUT_OF_RANGE (reason COUNTER_OVERFLOW) if the value would overflow int64.
     """
-
-    Reset: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetResponse,
-    ]
+    Reset: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceResetRequest, _counter_pb2.CounterServiceResetResponse]
     """Sets a counter to 0 by cancelling the increments that this node has seen. Increments that it has not seen yet
     survive. A retry may cancel increments made since the first call.
     """
-
-    Delete: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteResponse,
-    ]
+    Delete: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceDeleteRequest, _counter_pb2.CounterServiceDeleteResponse]
     """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
     `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
     """
-
-    Compact: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse,
-    ]
+    Compact: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceCompactRequest, _counter_pb2.CounterServiceCompactResponse]
     """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
     INVALID_ARGUMENT unless this node is the oldest member, is in sync, and has a majority.
     """
-
-    Limit: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitResponse,
-    ]
+    Limit: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceLimitRequest, _counter_pb2.CounterServiceLimitResponse]
     """Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
     nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
     admit slightly more, and each side of a partition admits the whole limit.
     """
-
-    LimitBatch: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse,
-    ]
+    LimitBatch: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceLimitBatchRequest, _counter_pb2.CounterServiceLimitBatchResponse]
     """Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
     before anything is counted.
     """
-
-    ReportHits: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse,
-    ]
+    ReportHits: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceReportHitsRequest, _counter_pb2.CounterServiceReportHitsResponse]
     """Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
     a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
     counts once at the same node, and again at another node.
     """
-
-    WatchRecalls: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse,
-    ]
+    WatchRecalls: _grpc.UnaryStreamMultiCallable[_counter_pb2.CounterServiceWatchRecallsRequest, _counter_pb2.CounterServiceWatchRecallsResponse]
     """Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
     The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
     """
-
-    AddWindow: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowResponse,
-    ]
+    AddWindow: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceAddWindowRequest, _counter_pb2.CounterServiceAddWindowResponse]
     """Adds to the current window of a windowed counter. Retries work as in Add."""
-
-    GetWindow: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetWindowResponse,
-    ]
+    GetWindow: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceGetWindowRequest, _counter_pb2.CounterServiceGetWindowResponse]
     """Reads one window of a windowed counter or a rate limit. The value is 0 once the window's `keep` has run out."""
-
-    ResetWindow: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetWindowResponse,
-    ]
+    ResetWindow: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceResetWindowRequest, _counter_pb2.CounterServiceResetWindowResponse]
     """Resets the current and the previous window as Reset does, which lifts a fixed or sliding rate limit. The node
     first waits up to 1.25 s for the reports of its busy limiters, so that their earlier hits are reset too.
     """
-
-    ListWindow: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListWindowResponse,
-    ]
+    ListWindow: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceListWindowRequest, _counter_pb2.CounterServiceListWindowResponse]
     """Lists the windowed counters of one window in order of their keys, a page at a time."""
-
-    List: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListResponse,
-    ]
+    List: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceListRequest, _counter_pb2.CounterServiceListResponse]
     """Lists permanent counters in order of their keys, a page at a time."""
-
-    Watch: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchResponse,
-    ]
+    Watch: _grpc.UnaryStreamMultiCallable[_counter_pb2.CounterServiceWatchRequest, _counter_pb2.CounterServiceWatchResponse]
     """Streams a snapshot of the permanent counters with a prefix, then CURRENT, then every change on this node. The rules
     are those of KeyValueService.Watch.
     """
 
-class CounterServiceAsyncStub:
+@_typing.type_check_only
+class CounterServiceAsyncStub(CounterServiceStub):
     """Replicated PN-counters. Each node increments its own share of a counter, and the value is the sum of all shares, so
     concurrent increments are never lost. A counter that does not exist reads as 0.
 
@@ -148,119 +102,61 @@ class CounterServiceAsyncStub:
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
     """
 
-    Get: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Get: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceGetRequest, _counter_pb2.CounterServiceGetResponse]  # type: ignore[assignment]
     """Reads a counter's value on this node."""
-
-    Add: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddResponse,
-    ]
+    Add: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceAddRequest, _counter_pb2.CounterServiceAddResponse]  # type: ignore[assignment]
     """Increments or decrements a counter. If the outcome is unknown, retry only with the same `request_id`, which makes
     the call idempotent on any node. OUT_OF_RANGE (reason COUNTER_OVERFLOW) if the value would overflow int64.
     """
-
-    Reset: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetResponse,
-    ]
+    Reset: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceResetRequest, _counter_pb2.CounterServiceResetResponse]  # type: ignore[assignment]
     """Sets a counter to 0 by cancelling the increments that this node has seen. Increments that it has not seen yet
     survive. A retry may cancel increments made since the first call.
     """
-
-    Delete: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteResponse,
-    ]
+    Delete: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceDeleteRequest, _counter_pb2.CounterServiceDeleteResponse]  # type: ignore[assignment]
     """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
     `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
     """
-
-    Compact: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse,
-    ]
+    Compact: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceCompactRequest, _counter_pb2.CounterServiceCompactResponse]  # type: ignore[assignment]
     """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
     INVALID_ARGUMENT unless this node is the oldest member, is in sync, and has a majority.
     """
-
-    Limit: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitResponse,
-    ]
+    Limit: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceLimitRequest, _counter_pb2.CounterServiceLimitResponse]  # type: ignore[assignment]
     """Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
     nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
     admit slightly more, and each side of a partition admits the whole limit.
     """
-
-    LimitBatch: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse,
-    ]
+    LimitBatch: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceLimitBatchRequest, _counter_pb2.CounterServiceLimitBatchResponse]  # type: ignore[assignment]
     """Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
     before anything is counted.
     """
-
-    ReportHits: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse,
-    ]
+    ReportHits: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceReportHitsRequest, _counter_pb2.CounterServiceReportHitsResponse]  # type: ignore[assignment]
     """Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
     a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
     counts once at the same node, and again at another node.
     """
-
-    WatchRecalls: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse,
-    ]
+    WatchRecalls: _aio.UnaryStreamMultiCallable[_counter_pb2.CounterServiceWatchRecallsRequest, _counter_pb2.CounterServiceWatchRecallsResponse]  # type: ignore[assignment]
     """Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
     The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
     """
-
-    AddWindow: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowResponse,
-    ]
+    AddWindow: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceAddWindowRequest, _counter_pb2.CounterServiceAddWindowResponse]  # type: ignore[assignment]
     """Adds to the current window of a windowed counter. Retries work as in Add."""
-
-    GetWindow: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetWindowResponse,
-    ]
+    GetWindow: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceGetWindowRequest, _counter_pb2.CounterServiceGetWindowResponse]  # type: ignore[assignment]
     """Reads one window of a windowed counter or a rate limit. The value is 0 once the window's `keep` has run out."""
-
-    ResetWindow: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetWindowResponse,
-    ]
+    ResetWindow: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceResetWindowRequest, _counter_pb2.CounterServiceResetWindowResponse]  # type: ignore[assignment]
     """Resets the current and the previous window as Reset does, which lifts a fixed or sliding rate limit. The node
     first waits up to 1.25 s for the reports of its busy limiters, so that their earlier hits are reset too.
     """
-
-    ListWindow: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListWindowRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListWindowResponse,
-    ]
+    ListWindow: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceListWindowRequest, _counter_pb2.CounterServiceListWindowResponse]  # type: ignore[assignment]
     """Lists the windowed counters of one window in order of their keys, a page at a time."""
-
-    List: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListResponse,
-    ]
+    List: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceListRequest, _counter_pb2.CounterServiceListResponse]  # type: ignore[assignment]
     """Lists permanent counters in order of their keys, a page at a time."""
-
-    Watch: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchResponse,
-    ]
+    Watch: _aio.UnaryStreamMultiCallable[_counter_pb2.CounterServiceWatchRequest, _counter_pb2.CounterServiceWatchResponse]  # type: ignore[assignment]
     """Streams a snapshot of the permanent counters with a prefix, then CURRENT, then every change on this node. The rules
     are those of KeyValueService.Watch.
     """
 
-class CounterServiceServicer(metaclass=abc.ABCMeta):
+class CounterServiceServicer(metaclass=_abc_1.ABCMeta):
     """Replicated PN-counters. Each node increments its own share of a counter, and the value is the sum of all shares, so
     concurrent increments are never lost. A counter that does not exist reads as 0.
 
@@ -269,146 +165,146 @@ class CounterServiceServicer(metaclass=abc.ABCMeta):
     UNAVAILABLE (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Get(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetRequest,
+        request: _counter_pb2.CounterServiceGetRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceGetResponse, _abc.Awaitable[_counter_pb2.CounterServiceGetResponse]]:
         """Reads a counter's value on this node."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Add(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddRequest,
+        request: _counter_pb2.CounterServiceAddRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceAddResponse, _abc.Awaitable[_counter_pb2.CounterServiceAddResponse]]:
         """Increments or decrements a counter. If the outcome is unknown, retry only with the same `request_id`, which makes
         the call idempotent on any node. OUT_OF_RANGE (reason COUNTER_OVERFLOW) if the value would overflow int64.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Reset(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetRequest,
+        request: _counter_pb2.CounterServiceResetRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceResetResponse, _abc.Awaitable[_counter_pb2.CounterServiceResetResponse]]:
         """Sets a counter to 0 by cancelling the increments that this node has seen. Increments that it has not seen yet
         survive. A retry may cancel increments made since the first call.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Delete(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteRequest,
+        request: _counter_pb2.CounterServiceDeleteRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceDeleteResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceDeleteResponse, _abc.Awaitable[_counter_pb2.CounterServiceDeleteResponse]]:
         """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
         `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Compact(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactRequest,
+        request: _counter_pb2.CounterServiceCompactRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceCompactResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceCompactResponse, _abc.Awaitable[_counter_pb2.CounterServiceCompactResponse]]:
         """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
         INVALID_ARGUMENT unless this node is the oldest member, is in sync, and has a majority.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Limit(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitRequest,
+        request: _counter_pb2.CounterServiceLimitRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceLimitResponse, _abc.Awaitable[_counter_pb2.CounterServiceLimitResponse]]:
         """Checks a rate limit: adds to the current window unless the total would exceed the limit. A rejected request writes
         nothing. The limit is exact at one node. Other nodes' hits count once they have been replicated, so a cluster may
         admit slightly more, and each side of a partition admits the whole limit.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def LimitBatch(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchRequest,
+        request: _counter_pb2.CounterServiceLimitBatchRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceLimitBatchResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceLimitBatchResponse, _abc.Awaitable[_counter_pb2.CounterServiceLimitBatchResponse]]:
         """Checks up to 1,000 rate limits in order, each as Limit does with MEMORY durability. An invalid entry fails the call
         before anything is counted.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ReportHits(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsRequest,
+        request: _counter_pb2.CounterServiceReportHitsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceReportHitsResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceReportHitsResponse, _abc.Awaitable[_counter_pb2.CounterServiceReportHitsResponse]]:
         """Counts the hits that a limiter has admitted by itself, and renews its allowances. A busy limiter calls this ten times
         a second, one call at a time, instead of calling Limit for each hit. See docs/protocol.md, "Allowances". A retry
         counts once at the same node, and again at another node.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def WatchRecalls(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsRequest,
+        request: _counter_pb2.CounterServiceWatchRecallsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRecallsResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_counter_pb2.CounterServiceWatchRecallsResponse], _abc.AsyncIterator[_counter_pb2.CounterServiceWatchRecallsResponse]]:
         """Sends a message whenever the node needs a limiter's next report immediately, because another caller waits for it.
         The stream ends once the limiter holds no allowance at this node. Without it, such callers wait for regular reports.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AddWindow(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowRequest,
+        request: _counter_pb2.CounterServiceAddWindowRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceAddWindowResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceAddWindowResponse, _abc.Awaitable[_counter_pb2.CounterServiceAddWindowResponse]]:
         """Adds to the current window of a windowed counter. Retries work as in Add."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetWindow(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetWindowRequest,
+        request: _counter_pb2.CounterServiceGetWindowRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetWindowResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceGetWindowResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceGetWindowResponse, _abc.Awaitable[_counter_pb2.CounterServiceGetWindowResponse]]:
         """Reads one window of a windowed counter or a rate limit. The value is 0 once the window's `keep` has run out."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ResetWindow(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetWindowRequest,
+        request: _counter_pb2.CounterServiceResetWindowRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetWindowResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceResetWindowResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceResetWindowResponse, _abc.Awaitable[_counter_pb2.CounterServiceResetWindowResponse]]:
         """Resets the current and the previous window as Reset does, which lifts a fixed or sliding rate limit. The node
         first waits up to 1.25 s for the reports of its busy limiters, so that their earlier hits are reset too.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListWindow(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListWindowRequest,
+        request: _counter_pb2.CounterServiceListWindowRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListWindowResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListWindowResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceListWindowResponse, _abc.Awaitable[_counter_pb2.CounterServiceListWindowResponse]]:
         """Lists the windowed counters of one window in order of their keys, a page at a time."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def List(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListRequest,
+        request: _counter_pb2.CounterServiceListRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceListResponse]]:
+    ) -> _typing.Union[_counter_pb2.CounterServiceListResponse, _abc.Awaitable[_counter_pb2.CounterServiceListResponse]]:
         """Lists permanent counters in order of their keys, a page at a time."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Watch(
         self,
-        request: gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchRequest,
+        request: _counter_pb2.CounterServiceWatchRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.counter_pb2.CounterServiceWatchResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_counter_pb2.CounterServiceWatchResponse], _abc.AsyncIterator[_counter_pb2.CounterServiceWatchResponse]]:
         """Streams a snapshot of the permanent counters with a prefix, then CURRENT, then every change on this node. The rules
         are those of KeyValueService.Watch.
         """
 
-def add_CounterServiceServicer_to_server(servicer: CounterServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_CounterServiceServicer_to_server(servicer: CounterServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

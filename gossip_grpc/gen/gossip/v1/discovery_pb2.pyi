@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _InstanceHealth:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _InstanceHealthEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_InstanceHealth.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _InstanceHealthEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_InstanceHealth.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     INSTANCE_HEALTH_UNSPECIFIED: _InstanceHealth.ValueType  # 0
     """Never sent."""
     INSTANCE_HEALTH_HEALTHY: _InstanceHealth.ValueType  # 1
@@ -56,14 +56,14 @@ INSTANCE_HEALTH_UNREACHABLE: InstanceHealth.ValueType  # 4
 """The instance is at a site that this node cannot reach, so its health is unknown. Sent only by List, on request."""
 INSTANCE_HEALTH_MAINTENANCE: InstanceHealth.ValueType  # 5
 """An operator has taken the instance out of the lookups, whatever its health."""
-global___InstanceHealth = InstanceHealth
+Global___InstanceHealth: _TypeAlias = InstanceHealth  # noqa: Y015
 
 class _InstanceCause:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _InstanceCauseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_InstanceCause.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _InstanceCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_InstanceCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     INSTANCE_CAUSE_UNSPECIFIED: _InstanceCause.ValueType  # 0
     """None of the causes below applies."""
     INSTANCE_CAUSE_UNVERIFIED: _InstanceCause.ValueType  # 1
@@ -92,14 +92,14 @@ failed its check.
 """
 INSTANCE_CAUSE_VANISHED: InstanceCause.ValueType  # 3
 """Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
-global___InstanceCause = InstanceCause
+Global___InstanceCause: _TypeAlias = InstanceCause  # noqa: Y015
 
 class _DeregisterScope:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _DeregisterScopeEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_DeregisterScope.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _DeregisterScopeEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_DeregisterScope.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     DEREGISTER_SCOPE_UNSPECIFIED: _DeregisterScope.ValueType  # 0
     """Rejected with INVALID_ARGUMENT."""
     DEREGISTER_SCOPE_NODE: _DeregisterScope.ValueType  # 1
@@ -116,101 +116,105 @@ DEREGISTER_SCOPE_NODE: DeregisterScope.ValueType  # 1
 """Those at one node."""
 DEREGISTER_SCOPE_ALL: DeregisterScope.ValueType  # 2
 """Those at all nodes."""
-global___DeregisterScope = DeregisterScope
+Global___DeregisterScope: _TypeAlias = DeregisterScope  # noqa: Y015
 
-@typing.final
-class Instance(google.protobuf.message.Message):
+@_typing.final
+class Instance(_message.Message):
     """One instance of a service: a process that listens on an address and port."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class StoredStampsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class StoredStampsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.int = ...,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    TAGS_FIELD_NUMBER: builtins.int
-    HEALTH_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    CAUSE_CODE_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    MAINTENANCE_FIELD_NUMBER: builtins.int
-    STORED_CHECK_FIELD_NUMBER: builtins.int
-    STORED_IS_LOCAL_FIELD_NUMBER: builtins.int
-    STORED_IS_CHECKED_FIELD_NUMBER: builtins.int
-    STORED_HOLDERS_FIELD_NUMBER: builtins.int
-    STORED_IS_UNATTENDED_FIELD_NUMBER: builtins.int
-    STORED_IS_IN_PROCESS_FIELD_NUMBER: builtins.int
-    STORED_STAMPS_FIELD_NUMBER: builtins.int
-    STORED_FIRST_INCARNATION_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    CAUSE_CODE_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
+    STORED_CHECK_FIELD_NUMBER: _builtins.int
+    STORED_IS_LOCAL_FIELD_NUMBER: _builtins.int
+    STORED_IS_CHECKED_FIELD_NUMBER: _builtins.int
+    STORED_HOLDERS_FIELD_NUMBER: _builtins.int
+    STORED_IS_UNATTENDED_FIELD_NUMBER: _builtins.int
+    STORED_IS_IN_PROCESS_FIELD_NUMBER: _builtins.int
+    STORED_STAMPS_FIELD_NUMBER: _builtins.int
+    STORED_FIRST_INCARNATION_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The service."""
-    address: builtins.str
+    address: _builtins.str
     """IP address."""
-    port: builtins.int
+    port: _builtins.int
     """Port, 1 to 65,535."""
-    health: global___InstanceHealth.ValueType
+    health: Global___InstanceHealth.ValueType
     """The instance's health."""
-    cause: builtins.str
+    cause: _builtins.str
     """A human-readable cause if the instance is unhealthy, or the reason for its maintenance; otherwise empty."""
-    cause_code: global___InstanceCause.ValueType
+    cause_code: Global___InstanceCause.ValueType
     """The cause as a code, where programs need to tell causes apart."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The node where it is registered. Of several nodes, the one whose registration applies."""
-    zone: builtins.str
+    zone: _builtins.str
     """The zone that its registration states, or else the zone of that node. May be empty."""
-    stored_is_local: builtins.bool
+    stored_is_local: _builtins.bool
     """Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
     restart the node drops such an instance if the machine no longer has the address.
     """
-    stored_is_checked: builtins.bool
+    stored_is_checked: _builtins.bool
     """Only in stored records, never in a response: the instance has a health check. After a restart of the node it is
     unhealthy until a check succeeds.
     """
-    stored_is_unattended: builtins.bool
+    stored_is_unattended: _builtins.bool
     """Only in stored records: the node has restarted, and no holder has registered the instance again."""
-    stored_is_in_process: builtins.bool
+    stored_is_in_process: _builtins.bool
     """Only in stored records: all holders are part of the node's process, so none can fail over to another node."""
-    stored_first_incarnation: builtins.int
+    stored_first_incarnation: _builtins.int
     """Only in stored records: the `first_incarnation` of the node's process that wrote the record."""
-    @property
-    def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The instance's tags, in the order in which they were given."""
 
-    @property
-    def ttl(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def ttl(self) -> _duration_pb2.Duration:
         """The TTL that its client requested. Absent if the instance is bound to a Hold call."""
 
-    @property
-    def maintenance(self) -> global___Maintenance:
+    @_builtins.property
+    def maintenance(self) -> Global___Maintenance:
         """Its own maintenance, or else that of a node. Absent unless `health` says so."""
 
-    @property
-    def stored_check(self) -> global___Check:
+    @_builtins.property
+    def stored_check(self) -> Global___Check:
         """Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start."""
 
-    @property
-    def stored_holders(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def stored_holders(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """Only in stored records: IDs of the holders that are not draining, or of all holders if none is left. At most 64."""
 
-    @property
-    def stored_stamps(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.int]:
+    @_builtins.property
+    def stored_stamps(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """Only in stored records: for each of `stored_holders`, the clock of the client's call that made its claim. Default:
         the clock of the record.
         """
@@ -218,544 +222,592 @@ class Instance(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        address: builtins.str = ...,
-        port: builtins.int = ...,
-        tags: collections.abc.Iterable[builtins.str] | None = ...,
-        health: global___InstanceHealth.ValueType = ...,
-        cause: builtins.str = ...,
-        cause_code: global___InstanceCause.ValueType = ...,
-        ttl: google.protobuf.duration_pb2.Duration | None = ...,
-        node_id: builtins.str = ...,
-        zone: builtins.str = ...,
-        maintenance: global___Maintenance | None = ...,
-        stored_check: global___Check | None = ...,
-        stored_is_local: builtins.bool = ...,
-        stored_is_checked: builtins.bool = ...,
-        stored_holders: collections.abc.Iterable[builtins.int] | None = ...,
-        stored_is_unattended: builtins.bool = ...,
-        stored_is_in_process: builtins.bool = ...,
-        stored_stamps: collections.abc.Mapping[builtins.int, builtins.int] | None = ...,
-        stored_first_incarnation: builtins.int = ...,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        health: Global___InstanceHealth.ValueType = ...,
+        cause: _builtins.str = ...,
+        cause_code: Global___InstanceCause.ValueType = ...,
+        ttl: _duration_pb2.Duration | None = ...,
+        node_id: _builtins.str = ...,
+        zone: _builtins.str = ...,
+        maintenance: Global___Maintenance | None = ...,
+        stored_check: Global___Check | None = ...,
+        stored_is_local: _builtins.bool = ...,
+        stored_is_checked: _builtins.bool = ...,
+        stored_holders: _abc.Iterable[_builtins.int] | None = ...,
+        stored_is_unattended: _builtins.bool = ...,
+        stored_is_in_process: _builtins.bool = ...,
+        stored_stamps: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        stored_first_incarnation: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Instance = Instance
+Global___Instance: _TypeAlias = Instance  # noqa: Y015
 
-@typing.final
-class StoredFence(google.protobuf.message.Message):
+@_typing.final
+class StoredFence(_message.Message):
     """Only in stored records: ends claims in another node's record of an instance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class HoldersEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class HoldersEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.int
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.int
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.int = ...,
-            value: builtins.int = ...,
+            key: _builtins.int = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    HOLDERS_FIELD_NUMBER: builtins.int
-    DEREGISTERED_FIELD_NUMBER: builtins.int
-    deregistered: builtins.int
+    HOLDERS_FIELD_NUMBER: _builtins.int
+    DEREGISTERED_FIELD_NUMBER: _builtins.int
+    deregistered: _builtins.int
     """The stamp up to which the claims of all holders are over, because a client has deregistered the instance."""
-    @property
-    def holders(self) -> google.protobuf.internal.containers.ScalarMap[builtins.int, builtins.int]:
+    @_builtins.property
+    def holders(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """By holder, the stamp up to which its claims are over, because it has ended or was replaced at the fence's node."""
 
     def __init__(
         self,
         *,
-        holders: collections.abc.Mapping[builtins.int, builtins.int] | None = ...,
-        deregistered: builtins.int = ...,
+        holders: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
+        deregistered: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["deregistered", b"deregistered", "holders", b"holders"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregistered", b"deregistered", "holders", b"holders"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StoredFence = StoredFence
+Global___StoredFence: _TypeAlias = StoredFence  # noqa: Y015
 
-@typing.final
-class Maintenance(google.protobuf.message.Message):
+@_typing.final
+class Maintenance(_message.Message):
     """The maintenance of one instance, or of all instances of a node."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    START_TIME_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    START_TIME_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The instance's service. Empty for a node."""
-    address: builtins.str
+    address: _builtins.str
     """The instance's IP address. Empty for a node."""
-    port: builtins.int
+    port: _builtins.int
     """The instance's port. 0 for a node."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The node. Empty for an instance."""
-    reason: builtins.str
+    reason: _builtins.str
     """The operator's reason."""
-    @property
-    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
         """When it began, by the clock of the node that took the call."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        address: builtins.str = ...,
-        port: builtins.int = ...,
-        node_id: builtins.str = ...,
-        reason: builtins.str = ...,
-        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["start_time", b"start_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "start_time", b"start_time"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "start_time", b"start_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Maintenance = Maintenance
+Global___Maintenance: _TypeAlias = Maintenance  # noqa: Y015
 
-@typing.final
-class StoredMaintenance(google.protobuf.message.Message):
+@_typing.final
+class StoredMaintenance(_message.Message):
     """Only in stored records: a maintenance, and the machines to which its addresses refer."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MAINTENANCE_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    SITE_FIELD_NUMBER: builtins.int
-    INSTANCES_FIELD_NUMBER: builtins.int
-    HOST_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SITE_FIELD_NUMBER: _builtins.int
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The node in whose network the addresses are."""
-    site: builtins.str
+    site: _builtins.str
     """The site of that node. Like `host`, it places the addresses even after the node has been forgotten."""
-    host: builtins.str
+    host: _builtins.str
     """The host of that node's peer address; empty if that is a loopback address."""
-    @property
-    def maintenance(self) -> global___Maintenance:
+    @_builtins.property
+    def maintenance(self) -> Global___Maintenance:
         """The maintenance."""
 
-    @property
-    def instances(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """For a node: hashes of the instances that it had at each call, which stay in maintenance if they move."""
 
     def __init__(
         self,
         *,
-        maintenance: global___Maintenance | None = ...,
-        node_id: builtins.str = ...,
-        site: builtins.str = ...,
-        instances: collections.abc.Iterable[builtins.int] | None = ...,
-        host: builtins.str = ...,
+        maintenance: Global___Maintenance | None = ...,
+        node_id: _builtins.str = ...,
+        site: _builtins.str = ...,
+        instances: _abc.Iterable[_builtins.int] | None = ...,
+        host: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["maintenance", b"maintenance"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["host", b"host", "instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "site", b"site"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance", b"maintenance"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "site", b"site"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___StoredMaintenance = StoredMaintenance
+Global___StoredMaintenance: _TypeAlias = StoredMaintenance  # noqa: Y015
 
-@typing.final
-class Check(google.protobuf.message.Message):
+@_typing.final
+class Check(_message.Message):
     """A health check that a node runs against an instance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TARGET_FIELD_NUMBER: builtins.int
-    INTERVAL_FIELD_NUMBER: builtins.int
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    FAILURES_FIELD_NUMBER: builtins.int
-    SUCCESSES_FIELD_NUMBER: builtins.int
-    target: builtins.str
+    TARGET_FIELD_NUMBER: _builtins.int
+    INTERVAL_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    FAILURES_FIELD_NUMBER: _builtins.int
+    SUCCESSES_FIELD_NUMBER: _builtins.int
+    target: _builtins.str
     """The URL to check, as `SCHEME://HOST:PORT/PATH` with `tcp://`, `http://`, `https://` or `grpc://`. HOST and PORT
     default to those of the instance, as in `http:///health`. HOST must be the instance's address, or a loopback
     address if the client is on the node's machine. With HTTP, HOST may also be a name other than `localhost`, which is
     sent as `Host` and SNI to the instance's address and is never resolved. An HTTP status from 200 to 299 is healthy.
     With grpc, PATH is the service name in the standard health protocol. Certificates are not verified.
     """
-    failures: builtins.int
+    failures: _builtins.int
     """Consecutive failures that make a healthy instance unhealthy, at most 100. Default: 3."""
-    successes: builtins.int
+    successes: _builtins.int
     """Consecutive successes that make an unhealthy instance healthy, at most 100. Default: 2. The very first check
     decides alone.
     """
-    @property
-    def interval(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def interval(self) -> _duration_pb2.Duration:
         """Time between two checks, from 0.1 s to 1 hour. Default: 5 s."""
 
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
         """The timeout of one check, from 0.01 s to 1 minute. Default: 2 s."""
 
     def __init__(
         self,
         *,
-        target: builtins.str = ...,
-        interval: google.protobuf.duration_pb2.Duration | None = ...,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
-        failures: builtins.int = ...,
-        successes: builtins.int = ...,
+        target: _builtins.str = ...,
+        interval: _duration_pb2.Duration | None = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        failures: _builtins.int = ...,
+        successes: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["interval", b"interval", "timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["failures", b"failures", "interval", b"interval", "successes", b"successes", "target", b"target", "timeout", b"timeout"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval", "timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "interval", b"interval", "successes", b"successes", "target", b"target", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Check = Check
+Global___Check: _TypeAlias = Check  # noqa: Y015
 
-@typing.final
-class Registration(google.protobuf.message.Message):
+@_typing.final
+class Registration(_message.Message):
     """The definition of an instance. If an instance is registered again, the latest registration applies."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    TAGS_FIELD_NUMBER: builtins.int
-    CHECK_FIELD_NUMBER: builtins.int
-    DRAINING_FIELD_NUMBER: builtins.int
-    ROUTE_FIELD_NUMBER: builtins.int
-    HOLDER_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    DRAINING_FIELD_NUMBER: _builtins.int
+    ROUTE_FIELD_NUMBER: _builtins.int
+    HOLDER_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The service: 1 to 63 characters of `a-z`, `0-9` and `-`, neither first nor last a `-`."""
-    address: builtins.str
+    address: _builtins.str
     """IP address where the instance listens. Default: that of the caller, or that of the node if the caller is on the
     node's own machine. Behind a proxy the node takes the caller's address from the metadata `x-forwarded-for`.
     """
-    port: builtins.int
+    port: _builtins.int
     """Port where it listens, 1 to 65,535."""
-    draining: builtins.bool
+    draining: _builtins.bool
     """Whether the instance accepts no new requests. To drain an instance, register it again with `draining` set, with the
     same `holder` or on the same connection. An instance with several holders drains once all of them have set this.
     """
-    holder: builtins.str
+    holder: _builtins.str
     """Identifies the registration, in at most 64 characters. Default: its connection. Set it to a new random ID for each
     registration that can move between nodes, or its call at the old node keeps the instance from draining.
     """
-    zone: builtins.str
+    zone: _builtins.str
     """The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone."""
-    @property
-    def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 32 tags, each of 1 to 128 characters of `A-Za-z0-9._:/@+=-`, not starting with `-`. A tag `NAME=VALUE`
         becomes a Prometheus label. A tag that is a valid DNS label can be queried in DNS.
         """
 
-    @property
-    def check(self) -> global___Check:
+    @_builtins.property
+    def check(self) -> Global___Check:
         """The health check. Absent: the instance is healthy while it is registered."""
 
-    @property
-    def route(self) -> global___Route:
+    @_builtins.property
+    def route(self) -> Global___Route:
         """The caller's route to the node, if `address` is empty. The node uses it to avoid advertising a proxy's address."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        address: builtins.str = ...,
-        port: builtins.int = ...,
-        tags: collections.abc.Iterable[builtins.str] | None = ...,
-        check: global___Check | None = ...,
-        draining: builtins.bool = ...,
-        route: global___Route | None = ...,
-        holder: builtins.str = ...,
-        zone: builtins.str = ...,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        check: Global___Check | None = ...,
+        draining: _builtins.bool = ...,
+        route: Global___Route | None = ...,
+        holder: _builtins.str = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["check", b"check", "route", b"route"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "check", b"check", "draining", b"draining", "holder", b"holder", "port", b"port", "route", b"route", "service", b"service", "tags", b"tags", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "route", b"route"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check", b"check", "draining", b"draining", "holder", b"holder", "port", b"port", "route", b"route", "service", b"service", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Registration = Registration
+Global___Registration: _TypeAlias = Registration  # noqa: Y015
 
-@typing.final
-class Route(google.protobuf.message.Message):
+@_typing.final
+class Route(_message.Message):
     """The route from a caller to the node, as seen from the caller's machine."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SOURCES_FIELD_NUMBER: builtins.int
-    TARGETS_FIELD_NUMBER: builtins.int
-    @property
-    def sources(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    SOURCES_FIELD_NUMBER: _builtins.int
+    TARGETS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The caller's source IP addresses."""
 
-    @property
-    def targets(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def targets(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The IP addresses that the caller connects to, each with its port."""
 
     def __init__(
         self,
         *,
-        sources: collections.abc.Iterable[builtins.str] | None = ...,
-        targets: collections.abc.Iterable[builtins.str] | None = ...,
+        sources: _abc.Iterable[_builtins.str] | None = ...,
+        targets: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["sources", b"sources", "targets", b"targets"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["sources", b"sources", "targets", b"targets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Route = Route
+Global___Route: _TypeAlias = Route  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceHoldRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceHoldRequest(_message.Message):
     """Request of Hold."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REGISTRATION_FIELD_NUMBER: builtins.int
-    REPORT_SYNC_FIELD_NUMBER: builtins.int
-    IS_HOLDER_UNIQUE_FIELD_NUMBER: builtins.int
-    report_sync: builtins.bool
+    REGISTRATION_FIELD_NUMBER: _builtins.int
+    REPORT_SYNC_FIELD_NUMBER: _builtins.int
+    IS_HOLDER_UNIQUE_FIELD_NUMBER: _builtins.int
+    report_sync: _builtins.bool
     """Whether to set `sync` in the responses, and to respond whenever the node becomes or stops being partitioned. Behind
     a proxy that picks a node for each call, nothing else reports this node's state.
     """
-    is_holder_unique: builtins.bool
+    is_holder_unique: _builtins.bool
     """Whether `holder` names this one registration, which keeps it when it reconnects, and no later one. The call then
     also ends, at any node, if that registration was deregistered in the last 10 minutes.
     """
-    @property
-    def registration(self) -> global___Registration:
+    @_builtins.property
+    def registration(self) -> Global___Registration:
         """The instance."""
 
     def __init__(
         self,
         *,
-        registration: global___Registration | None = ...,
-        report_sync: builtins.bool = ...,
-        is_holder_unique: builtins.bool = ...,
+        registration: Global___Registration | None = ...,
+        report_sync: _builtins.bool = ...,
+        is_holder_unique: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["registration", b"registration"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["is_holder_unique", b"is_holder_unique", "registration", b"registration", "report_sync", b"report_sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["registration", b"registration"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_holder_unique", b"is_holder_unique", "registration", b"registration", "report_sync", b"report_sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceHoldRequest = DiscoveryServiceHoldRequest
+Global___DiscoveryServiceHoldRequest: _TypeAlias = DiscoveryServiceHoldRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceHoldResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceHoldResponse(_message.Message):
     """Response of Hold."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INSTANCE_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    STANDBY_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    standby: builtins.bool
+    INSTANCE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    STANDBY_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    standby: _builtins.bool
     """Whether another process has held the instance on this node for longer, and is not draining. Of several workers that
     share a port, this is true for all but one.
     """
-    @property
-    def instance(self) -> global___Instance:
+    @_builtins.property
+    def instance(self) -> Global___Instance:
         """The instance's current state."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the write that stored this state."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """The node's sync state. Absent without `report_sync`."""
 
     def __init__(
         self,
         *,
-        instance: global___Instance | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        standby: builtins.bool = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        instance: Global___Instance | None = ...,
+        session: _common_pb2.Session | None = ...,
+        standby: _builtins.bool = ...,
+        sync: _common_pb2.SyncState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["instance", b"instance", "session", b"session", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instance", b"instance", "session", b"session", "standby", b"standby", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "session", b"session", "sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "session", b"session", "standby", b"standby", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceHoldResponse = DiscoveryServiceHoldResponse
+Global___DiscoveryServiceHoldResponse: _TypeAlias = DiscoveryServiceHoldResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceRegisterRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceRegisterRequest(_message.Message):
     """Request of Register."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    REGISTRATION_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    @property
-    def registration(self) -> global___Registration:
+    REGISTRATION_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def registration(self) -> Global___Registration:
         """The instance."""
 
-    @property
-    def ttl(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def ttl(self) -> _duration_pb2.Duration:
         """The TTL of the registration, from 1 s to 1 day. Default: 30 s."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The node waits up to 0.5 s for the writes that this session has seen, and then continues without them."""
 
     def __init__(
         self,
         *,
-        registration: global___Registration | None = ...,
-        ttl: google.protobuf.duration_pb2.Duration | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        registration: Global___Registration | None = ...,
+        ttl: _duration_pb2.Duration | None = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceRegisterRequest = DiscoveryServiceRegisterRequest
+Global___DiscoveryServiceRegisterRequest: _TypeAlias = DiscoveryServiceRegisterRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceRegisterResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceRegisterResponse(_message.Message):
     """Response of Register."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INSTANCE_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    @property
-    def instance(self) -> global___Instance:
+    INSTANCE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def instance(self) -> Global___Instance:
         """The instance's current state."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the write that stored this state."""
 
     def __init__(
         self,
         *,
-        instance: global___Instance | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        instance: Global___Instance | None = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["instance", b"instance", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instance", b"instance", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instance", b"instance", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceRegisterResponse = DiscoveryServiceRegisterResponse
+Global___DiscoveryServiceRegisterResponse: _TypeAlias = DiscoveryServiceRegisterResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceDeregisterRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceDeregisterRequest(_message.Message):
     """Request of Deregister."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """As it was registered."""
-    address: builtins.str
+    address: _builtins.str
     """As it was registered, or as returned in the registration's response."""
-    port: builtins.int
+    port: _builtins.int
     """As it was registered."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """As in Register."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        address: builtins.str = ...,
-        port: builtins.int = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "port", b"port", "service", b"service", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "port", b"port", "service", b"service", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceDeregisterRequest = DiscoveryServiceDeregisterRequest
+Global___DiscoveryServiceDeregisterRequest: _TypeAlias = DiscoveryServiceDeregisterRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceDeregisterResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceDeregisterResponse(_message.Message):
     """Response of Deregister."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FOUND_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    LISTED_AT_FIELD_NUMBER: builtins.int
-    found: builtins.bool
+    FOUND_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    LISTED_AT_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
     """Whether the instance was registered."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the removal. Has no dots if there was nothing to remove."""
 
-    @property
-    def listed_at(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def listed_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """As in DeregisterScoped."""
 
     def __init__(
         self,
         *,
-        found: builtins.bool = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        listed_at: collections.abc.Iterable[builtins.str] | None = ...,
+        found: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        listed_at: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["found", b"found", "listed_at", b"listed_at", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "listed_at", b"listed_at", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceDeregisterResponse = DiscoveryServiceDeregisterResponse
+Global___DiscoveryServiceDeregisterResponse: _TypeAlias = DiscoveryServiceDeregisterResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceDeregisterScopedRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceDeregisterScopedRequest(_message.Message):
     """Request of DeregisterScoped."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    SCOPE_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    SCOPE_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """As it was registered."""
-    address: builtins.str
+    address: _builtins.str
     """As it was registered, or as returned in the registration's response."""
-    port: builtins.int
+    port: _builtins.int
     """As it was registered."""
-    scope: global___DeregisterScope.ValueType
+    scope: Global___DeregisterScope.ValueType
     """The registrations to remove. Required."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """Only with DEREGISTER_SCOPE_NODE: the node whose registration is removed. Default: the node that receives the call.
     Set it if the call can reach several nodes, as through a load balancer.
     """
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """As in Register."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        address: builtins.str = ...,
-        port: builtins.int = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        scope: global___DeregisterScope.ValueType = ...,
-        node_id: builtins.str = ...,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        scope: Global___DeregisterScope.ValueType = ...,
+        node_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "scope", b"scope", "service", b"service", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "scope", b"scope", "service", b"service", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceDeregisterScopedRequest = DiscoveryServiceDeregisterScopedRequest
+Global___DiscoveryServiceDeregisterScopedRequest: _TypeAlias = DiscoveryServiceDeregisterScopedRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceDeregisterScopedResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceDeregisterScopedResponse(_message.Message):
     """Response of DeregisterScoped."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FOUND_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    LISTED_AT_FIELD_NUMBER: builtins.int
-    found: builtins.bool
+    FOUND_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    LISTED_AT_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
     """Whether a registration was removed."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the removal. Has no dots if there was nothing to remove."""
 
-    @property
-    def listed_at(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def listed_at(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The nodes whose registrations keep the instance listed, in any health, as far as the responding node knows. Empty
         if the instance is gone. Even DEREGISTER_SCOPE_ALL spares the same private address at another site, and the same
         loopback address on another host.
@@ -764,216 +816,232 @@ class DiscoveryServiceDeregisterScopedResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        found: builtins.bool = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        listed_at: collections.abc.Iterable[builtins.str] | None = ...,
+        found: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        listed_at: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["found", b"found", "listed_at", b"listed_at", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "listed_at", b"listed_at", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceDeregisterScopedResponse = DiscoveryServiceDeregisterScopedResponse
+Global___DiscoveryServiceDeregisterScopedResponse: _TypeAlias = DiscoveryServiceDeregisterScopedResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceResolveRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceResolveRequest(_message.Message):
     """Request of Resolve."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    TAGS_FIELD_NUMBER: builtins.int
-    INCLUDE_UNHEALTHY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    INCLUDE_UNHEALTHY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The service."""
-    include_unhealthy: builtins.bool
+    include_unhealthy: _builtins.bool
     """Whether to return unhealthy and draining instances too. Default: false."""
-    zone: builtins.str
+    zone: _builtins.str
     """The caller's zone, whose instances come first. Default: the node's zone."""
-    @property
-    def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only instances with all of these tags."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in KeyValueService.Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        tags: collections.abc.Iterable[builtins.str] | None = ...,
-        include_unhealthy: builtins.bool = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        zone: builtins.str = ...,
+        service: _builtins.str = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        include_unhealthy: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        zone: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["include_unhealthy", b"include_unhealthy", "service", b"service", "session", b"session", "tags", b"tags", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_unhealthy", b"include_unhealthy", "service", b"service", "session", b"session", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceResolveRequest = DiscoveryServiceResolveRequest
+Global___DiscoveryServiceResolveRequest: _TypeAlias = DiscoveryServiceResolveRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceResolveResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceResolveResponse(_message.Message):
     """Response of Resolve."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INSTANCES_FIELD_NUMBER: builtins.int
-    OMITTED_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    IS_INCOMPLETE_FIELD_NUMBER: builtins.int
-    RETURNING_FIELD_NUMBER: builtins.int
-    omitted: builtins.int
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    RETURNING_FIELD_NUMBER: _builtins.int
+    omitted: _builtins.int
     """The number of further instances that do not fit in the response. List returns all of them."""
-    is_incomplete: builtins.bool
+    is_incomplete: _builtins.bool
     """Whether running instances may be missing although the node has synced, because nodes have only just started. That
     lasts about 10 s. Keep an earlier list meanwhile.
     """
-    returning: builtins.int
+    returning: _builtins.int
     """How many instances from before a restart are missing only because they have yet to return."""
-    @property
-    def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Instance]:
         """The instances, nearest first: at most 10,000, and 2 MiB."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them."""
 
     def __init__(
         self,
         *,
-        instances: collections.abc.Iterable[global___Instance] | None = ...,
-        omitted: builtins.int = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        is_incomplete: builtins.bool = ...,
-        returning: builtins.int = ...,
+        instances: _abc.Iterable[Global___Instance] | None = ...,
+        omitted: _builtins.int = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        is_incomplete: _builtins.bool = ...,
+        returning: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "is_incomplete", b"is_incomplete", "omitted", b"omitted", "returning", b"returning", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_incomplete", b"is_incomplete", "omitted", b"omitted", "returning", b"returning", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceResolveResponse = DiscoveryServiceResolveResponse
+Global___DiscoveryServiceResolveResponse: _TypeAlias = DiscoveryServiceResolveResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceWatchRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceWatchRequest(_message.Message):
     """Request of Watch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    TAGS_FIELD_NUMBER: builtins.int
-    INCLUDE_UNHEALTHY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    ALLOW_PARTS_FIELD_NUMBER: builtins.int
-    ZONE_FIELD_NUMBER: builtins.int
-    REPORT_SYNC_FIELD_NUMBER: builtins.int
-    ALLOW_DELTAS_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    INCLUDE_UNHEALTHY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    ALLOW_PARTS_FIELD_NUMBER: _builtins.int
+    ZONE_FIELD_NUMBER: _builtins.int
+    REPORT_SYNC_FIELD_NUMBER: _builtins.int
+    ALLOW_DELTAS_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The service. Empty for all services."""
-    include_unhealthy: builtins.bool
+    include_unhealthy: _builtins.bool
     """Whether to send unhealthy and draining instances too. Default: false."""
-    allow_parts: builtins.bool
+    allow_parts: _builtins.bool
     """Whether to send a list that does not fit in one response as several consecutive responses. Default: false, which
     truncates the list.
     """
-    zone: builtins.str
+    zone: _builtins.str
     """The caller's zone, as in Resolve."""
-    report_sync: builtins.bool
+    report_sync: _builtins.bool
     """Whether to send the list again whenever the node's sync status, `is_incomplete` or `returning` changes. Default: false."""
-    allow_deltas: builtins.bool
+    allow_deltas: _builtins.bool
     """Whether the node may send only the changes of the list; see `is_delta`. It implies `allow_parts`. Default: false."""
-    @property
-    def tags(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Only instances with all of these tags."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The first response reflects at least the writes that this session has seen, as in Resolve."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        tags: collections.abc.Iterable[builtins.str] | None = ...,
-        include_unhealthy: builtins.bool = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        allow_parts: builtins.bool = ...,
-        zone: builtins.str = ...,
-        report_sync: builtins.bool = ...,
-        allow_deltas: builtins.bool = ...,
+        service: _builtins.str = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        include_unhealthy: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        allow_parts: _builtins.bool = ...,
+        zone: _builtins.str = ...,
+        report_sync: _builtins.bool = ...,
+        allow_deltas: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_deltas", b"allow_deltas", "allow_parts", b"allow_parts", "include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags", "zone", b"zone"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_deltas", b"allow_deltas", "allow_parts", b"allow_parts", "include_unhealthy", b"include_unhealthy", "report_sync", b"report_sync", "service", b"service", "session", b"session", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceWatchRequest = DiscoveryServiceWatchRequest
+Global___DiscoveryServiceWatchRequest: _TypeAlias = DiscoveryServiceWatchRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceWatchResponse(_message.Message):
     """Response of Watch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class ZoneRanksEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class ZoneRanksEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.int
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.int
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.int = ...,
+            key: _builtins.str = ...,
+            value: _builtins.int = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    INSTANCES_FIELD_NUMBER: builtins.int
-    UNCHANGED_FIELD_NUMBER: builtins.int
-    OMITTED_FIELD_NUMBER: builtins.int
-    HAS_MORE_FIELD_NUMBER: builtins.int
-    OFFSET_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    IS_INCOMPLETE_FIELD_NUMBER: builtins.int
-    RETURNING_FIELD_NUMBER: builtins.int
-    IS_DELTA_FIELD_NUMBER: builtins.int
-    REMOVED_FIELD_NUMBER: builtins.int
-    ZONE_RANKS_FIELD_NUMBER: builtins.int
-    unchanged: builtins.bool
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    UNCHANGED_FIELD_NUMBER: _builtins.int
+    OMITTED_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    OFFSET_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    RETURNING_FIELD_NUMBER: _builtins.int
+    IS_DELTA_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    ZONE_RANKS_FIELD_NUMBER: _builtins.int
+    unchanged: _builtins.bool
     """Whether this is only a keepalive response, which the caller requested with the metadata `gossip-max-silence`. Then
     `instances` is empty, and the previous response is still valid.
     """
-    omitted: builtins.int
+    omitted: _builtins.int
     """The number of further instances that do not fit in the response. List returns all of them."""
-    has_more: builtins.bool
+    has_more: _builtins.bool
     """With `allow_parts`: whether the omitted instances follow in the next responses."""
-    offset: builtins.int
+    offset: _builtins.int
     """With `allow_parts`: the number of instances in the earlier parts of this list. 0 starts a new list."""
-    is_incomplete: builtins.bool
+    is_incomplete: _builtins.bool
     """As in Resolve."""
-    returning: builtins.int
+    returning: _builtins.int
     """As in Resolve."""
-    is_delta: builtins.bool
+    is_delta: _builtins.bool
     """With `allow_deltas`: whether this response modifies the previous list. `instances` then has only the new and the
     changed instances. Service, address and port identify an instance. The first response is never a delta.
     """
-    @property
-    def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Instance]:
         """All current instances, nearest first: at most 10,000, and 2 MiB."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them."""
 
-    @property
-    def removed(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
+    @_builtins.property
+    def removed(self) -> _containers.RepeatedCompositeFieldContainer[Global___Instance]:
         """In a delta: the instances that have left the list. Their `cause_code` says why. With `allow_deltas`, any response
         also names here, with that `health`, the instances that the list lacks because they have entered maintenance, for a
         client that has kept them from an earlier connection.
         """
 
-    @property
-    def zone_ranks(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.int]:
+    @_builtins.property
+    def zone_ranks(self) -> _containers.ScalarMap[_builtins.str, _builtins.int]:
         """With `allow_deltas`: the rank of each zone in the list, where 0 is the nearest. If there are ranks, the instances are
         unordered. Sort them by rank, and equally near ones in a random order of your own.
         """
@@ -981,295 +1049,322 @@ class DiscoveryServiceWatchResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        instances: collections.abc.Iterable[global___Instance] | None = ...,
-        unchanged: builtins.bool = ...,
-        omitted: builtins.int = ...,
-        has_more: builtins.bool = ...,
-        offset: builtins.int = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        is_incomplete: builtins.bool = ...,
-        returning: builtins.int = ...,
-        is_delta: builtins.bool = ...,
-        removed: collections.abc.Iterable[global___Instance] | None = ...,
-        zone_ranks: collections.abc.Mapping[builtins.str, builtins.int] | None = ...,
+        instances: _abc.Iterable[Global___Instance] | None = ...,
+        unchanged: _builtins.bool = ...,
+        omitted: _builtins.int = ...,
+        has_more: _builtins.bool = ...,
+        offset: _builtins.int = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        is_incomplete: _builtins.bool = ...,
+        returning: _builtins.int = ...,
+        is_delta: _builtins.bool = ...,
+        removed: _abc.Iterable[Global___Instance] | None = ...,
+        zone_ranks: _abc.Mapping[_builtins.str, _builtins.int] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "instances", b"instances", "is_delta", b"is_delta", "is_incomplete", b"is_incomplete", "offset", b"offset", "omitted", b"omitted", "removed", b"removed", "returning", b"returning", "sync", b"sync", "unchanged", b"unchanged", "zone_ranks", b"zone_ranks"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "instances", b"instances", "is_delta", b"is_delta", "is_incomplete", b"is_incomplete", "offset", b"offset", "omitted", b"omitted", "removed", b"removed", "returning", b"returning", "sync", b"sync", "unchanged", b"unchanged", "zone_ranks", b"zone_ranks"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceWatchResponse = DiscoveryServiceWatchResponse
+Global___DiscoveryServiceWatchResponse: _TypeAlias = DiscoveryServiceWatchResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceListRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceListRequest(_message.Message):
     """Request of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    INCLUDE_UNREACHABLE_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    INCLUDE_UNREACHABLE_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The service. Empty for all services."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum instances per page, up to 10,000. Default: 1,000. Only an empty `next_page_token` ends the listing."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, for the same service. Empty for the first page."""
-    include_unreachable: builtins.bool
+    include_unreachable: _builtins.bool
     """Also list the instances at sites that this node cannot reach, which all lookups hide."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Resolve."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        include_unreachable: builtins.bool = ...,
+        service: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        include_unreachable: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["include_unreachable", b"include_unreachable", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_unreachable", b"include_unreachable", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceListRequest = DiscoveryServiceListRequest
+Global___DiscoveryServiceListRequest: _TypeAlias = DiscoveryServiceListRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceListResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceListResponse(_message.Message):
     """Response of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    INSTANCES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    IS_INCOMPLETE_FIELD_NUMBER: builtins.int
-    RETURNING_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    IS_INCOMPLETE_FIELD_NUMBER: _builtins.int
+    RETURNING_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    is_incomplete: builtins.bool
+    is_incomplete: _builtins.bool
     """As in Resolve."""
-    returning: builtins.int
+    returning: _builtins.int
     """As in Resolve."""
-    @property
-    def instances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Instance]:
+    @_builtins.property
+    def instances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Instance]:
         """The instances."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """The node's sync state. Unless `has_synced` is true, instances may be missing because the node does not know them."""
 
     def __init__(
         self,
         *,
-        instances: collections.abc.Iterable[global___Instance] | None = ...,
-        next_page_token: builtins.str = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        is_incomplete: builtins.bool = ...,
-        returning: builtins.int = ...,
+        instances: _abc.Iterable[Global___Instance] | None = ...,
+        next_page_token: _builtins.str = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        is_incomplete: _builtins.bool = ...,
+        returning: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "is_incomplete", b"is_incomplete", "next_page_token", b"next_page_token", "returning", b"returning", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "is_incomplete", b"is_incomplete", "next_page_token", b"next_page_token", "returning", b"returning", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceListResponse = DiscoveryServiceListResponse
+Global___DiscoveryServiceListResponse: _TypeAlias = DiscoveryServiceListResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceStartMaintenanceRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceStartMaintenanceRequest(_message.Message):
     """Request of StartMaintenance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The instance's service. Empty for a node."""
-    address: builtins.str
+    address: _builtins.str
     """The instance's IP address, with the same default as in a registration. Empty for a node."""
-    port: builtins.int
+    port: _builtins.int
     """The instance's port. 0 for a node."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """Instead of an instance: the node whose present and future instances are meant. The present ones stay in maintenance
     if they move to another node.
     """
-    reason: builtins.str
+    reason: _builtins.str
     """Why, in 1 to 200 printable characters."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """As in Register."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        address: builtins.str = ...,
-        port: builtins.int = ...,
-        node_id: builtins.str = ...,
-        reason: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        reason: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceStartMaintenanceRequest = DiscoveryServiceStartMaintenanceRequest
+Global___DiscoveryServiceStartMaintenanceRequest: _TypeAlias = DiscoveryServiceStartMaintenanceRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceStartMaintenanceResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceStartMaintenanceResponse(_message.Message):
     """Response of StartMaintenance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MAINTENANCE_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    INSTANCES_FIELD_NUMBER: builtins.int
-    instances: builtins.int
+    MAINTENANCE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    INSTANCES_FIELD_NUMBER: _builtins.int
+    instances: _builtins.int
     """The number of registered instances to which it applies now."""
-    @property
-    def maintenance(self) -> global___Maintenance:
+    @_builtins.property
+    def maintenance(self) -> Global___Maintenance:
         """The maintenance."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the write."""
 
     def __init__(
         self,
         *,
-        maintenance: global___Maintenance | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        instances: builtins.int = ...,
+        maintenance: Global___Maintenance | None = ...,
+        session: _common_pb2.Session | None = ...,
+        instances: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["maintenance", b"maintenance", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["instances", b"instances", "maintenance", b"maintenance", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance", b"maintenance", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["instances", b"instances", "maintenance", b"maintenance", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceStartMaintenanceResponse = DiscoveryServiceStartMaintenanceResponse
+Global___DiscoveryServiceStartMaintenanceResponse: _TypeAlias = DiscoveryServiceStartMaintenanceResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceEndMaintenanceRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceEndMaintenanceRequest(_message.Message):
     """Request of EndMaintenance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    ADDRESS_FIELD_NUMBER: builtins.int
-    PORT_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """The instance's service. Empty for a node."""
-    address: builtins.str
+    address: _builtins.str
     """The instance's IP address, with the same default as in a registration. Empty for a node."""
-    port: builtins.int
+    port: _builtins.int
     """The instance's port. 0 for a node."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """Instead of an instance: the node."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """As in Register."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        address: builtins.str = ...,
-        port: builtins.int = ...,
-        node_id: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        node_id: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "service", b"service", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "service", b"service", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceEndMaintenanceRequest = DiscoveryServiceEndMaintenanceRequest
+Global___DiscoveryServiceEndMaintenanceRequest: _TypeAlias = DiscoveryServiceEndMaintenanceRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceEndMaintenanceResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceEndMaintenanceResponse(_message.Message):
     """Response of EndMaintenance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FOUND_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    found: builtins.bool
+    FOUND_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
     """Whether there was such a maintenance."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the write. Has no dots if there was nothing to end."""
 
     def __init__(
         self,
         *,
-        found: builtins.bool = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        found: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["found", b"found", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceEndMaintenanceResponse = DiscoveryServiceEndMaintenanceResponse
+Global___DiscoveryServiceEndMaintenanceResponse: _TypeAlias = DiscoveryServiceEndMaintenanceResponse  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceListMaintenanceRequest(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceListMaintenanceRequest(_message.Message):
     """Request of ListMaintenance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SERVICE_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    service: builtins.str
+    SERVICE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
     """Only the instances of this service, and the nodes. Empty for all services."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """As in List."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """As in List."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Resolve."""
 
     def __init__(
         self,
         *,
-        service: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
+        service: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceListMaintenanceRequest = DiscoveryServiceListMaintenanceRequest
+Global___DiscoveryServiceListMaintenanceRequest: _TypeAlias = DiscoveryServiceListMaintenanceRequest  # noqa: Y015
 
-@typing.final
-class DiscoveryServiceListMaintenanceResponse(google.protobuf.message.Message):
+@_typing.final
+class DiscoveryServiceListMaintenanceResponse(_message.Message):
     """Response of ListMaintenance."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    MAINTENANCES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    MAINTENANCES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def maintenances(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Maintenance]:
+    @_builtins.property
+    def maintenances(self) -> _containers.RepeatedCompositeFieldContainer[Global___Maintenance]:
         """The instances, and then the nodes, in order of their names."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """The node's sync state. Unless `has_synced` is true, some may be missing because the node does not know them."""
 
     def __init__(
         self,
         *,
-        maintenances: collections.abc.Iterable[global___Maintenance] | None = ...,
-        next_page_token: builtins.str = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
+        maintenances: _abc.Iterable[Global___Maintenance] | None = ...,
+        next_page_token: _builtins.str = ...,
+        sync: _common_pb2.SyncState | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["maintenances", b"maintenances", "next_page_token", b"next_page_token", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["maintenances", b"maintenances", "next_page_token", b"next_page_token", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DiscoveryServiceListMaintenanceResponse = DiscoveryServiceListMaintenanceResponse
+Global___DiscoveryServiceListMaintenanceResponse: _TypeAlias = DiscoveryServiceListMaintenanceResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import discovery_pb2 as gossip_dot_v1_dot_discovery__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/discovery_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/discovery_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class DiscoveryServiceStub(object):
+class DiscoveryServiceStub:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
@@ -92,7 +92,7 @@ class DiscoveryServiceStub(object):
                 _registered_method=True)
 
 
-class DiscoveryServiceServicer(object):
+class DiscoveryServiceServicer:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
@@ -251,7 +251,7 @@ def add_DiscoveryServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class DiscoveryService(object):
+class DiscoveryService:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.

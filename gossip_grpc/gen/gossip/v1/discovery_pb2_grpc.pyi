@@ -3,19 +3,28 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.discovery_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import discovery_pb2 as _discovery_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class DiscoveryServiceStub:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
@@ -26,11 +35,11 @@ class DiscoveryServiceStub:
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Hold: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceHoldRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceHoldResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> DiscoveryServiceAsyncStub: ...
+    Hold: _grpc.UnaryStreamMultiCallable[_discovery_pb2.DiscoveryServiceHoldRequest, _discovery_pb2.DiscoveryServiceHoldResponse]
     """Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
     whenever its health changes. The instance is removed when the connection closes, including when the client is
     killed.
@@ -38,57 +47,29 @@ class DiscoveryServiceStub:
     The call ends when any client deregisters the instance, or with UNAVAILABLE when the node stops; then fail over to
     another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
     """
-
-    Register: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse,
-    ]
+    Register: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterRequest, _discovery_pb2.DiscoveryServiceRegisterResponse]
     """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
-
-    Deregister: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
-    ]
+    Deregister: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterRequest, _discovery_pb2.DiscoveryServiceDeregisterResponse]
     """Removes an instance, regardless of how and at which nodes it was registered."""
-
-    DeregisterScoped: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse,
-    ]
+    DeregisterScoped: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterScopedRequest, _discovery_pb2.DiscoveryServiceDeregisterScopedResponse]
     """Removes an instance at one node or at all nodes, as the caller states."""
-
-    Resolve: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse,
-    ]
+    Resolve: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceResolveRequest, _discovery_pb2.DiscoveryServiceResolveResponse]
     """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
     the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
     each call, so callers that take the first one spread their load evenly. An empty result is not an error.
 
     While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
     """
-
-    Watch: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceWatchResponse,
-    ]
+    Watch: _grpc.UnaryStreamMultiCallable[_discovery_pb2.DiscoveryServiceWatchRequest, _discovery_pb2.DiscoveryServiceWatchResponse]
     """Streams the result of Resolve, initially and after every change. Each response replaces the previous one. The order
     is kept as stable as possible during a call.
 
     The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A node that has reached
     `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
-
-    List: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListResponse,
-    ]
+    List: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListRequest, _discovery_pb2.DiscoveryServiceListResponse]
     """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
-
-    StartMaintenance: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse,
-    ]
+    StartMaintenance: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceStartMaintenanceRequest, _discovery_pb2.DiscoveryServiceStartMaintenanceResponse]
     """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
     from the process, and survives its restart, its move to another node and a new registration. A repeated call
     replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
@@ -97,20 +78,13 @@ class DiscoveryServiceStub:
     Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
     if 2,000 instances and nodes are in maintenance.
     """
-
-    EndMaintenance: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse,
-    ]
+    EndMaintenance: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceEndMaintenanceRequest, _discovery_pb2.DiscoveryServiceEndMaintenanceResponse]
     """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
-
-    ListMaintenance: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse,
-    ]
+    ListMaintenance: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListMaintenanceRequest, _discovery_pb2.DiscoveryServiceListMaintenanceResponse]
     """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
 
-class DiscoveryServiceAsyncStub:
+@_typing.type_check_only
+class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
@@ -119,10 +93,8 @@ class DiscoveryServiceAsyncStub:
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
-    Hold: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceHoldRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceHoldResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Hold: _aio.UnaryStreamMultiCallable[_discovery_pb2.DiscoveryServiceHoldRequest, _discovery_pb2.DiscoveryServiceHoldResponse]  # type: ignore[assignment]
     """Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
     whenever its health changes. The instance is removed when the connection closes, including when the client is
     killed.
@@ -130,57 +102,29 @@ class DiscoveryServiceAsyncStub:
     The call ends when any client deregisters the instance, or with UNAVAILABLE when the node stops; then fail over to
     another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
     """
-
-    Register: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse,
-    ]
+    Register: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterRequest, _discovery_pb2.DiscoveryServiceRegisterResponse]  # type: ignore[assignment]
     """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
-
-    Deregister: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse,
-    ]
+    Deregister: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterRequest, _discovery_pb2.DiscoveryServiceDeregisterResponse]  # type: ignore[assignment]
     """Removes an instance, regardless of how and at which nodes it was registered."""
-
-    DeregisterScoped: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse,
-    ]
+    DeregisterScoped: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterScopedRequest, _discovery_pb2.DiscoveryServiceDeregisterScopedResponse]  # type: ignore[assignment]
     """Removes an instance at one node or at all nodes, as the caller states."""
-
-    Resolve: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse,
-    ]
+    Resolve: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceResolveRequest, _discovery_pb2.DiscoveryServiceResolveResponse]  # type: ignore[assignment]
     """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
     the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
     each call, so callers that take the first one spread their load evenly. An empty result is not an error.
 
     While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
     """
-
-    Watch: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceWatchResponse,
-    ]
+    Watch: _aio.UnaryStreamMultiCallable[_discovery_pb2.DiscoveryServiceWatchRequest, _discovery_pb2.DiscoveryServiceWatchResponse]  # type: ignore[assignment]
     """Streams the result of Resolve, initially and after every change. Each response replaces the previous one. The order
     is kept as stable as possible during a call.
 
     The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A node that has reached
     `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
-
-    List: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListResponse,
-    ]
+    List: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListRequest, _discovery_pb2.DiscoveryServiceListResponse]  # type: ignore[assignment]
     """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
-
-    StartMaintenance: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse,
-    ]
+    StartMaintenance: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceStartMaintenanceRequest, _discovery_pb2.DiscoveryServiceStartMaintenanceResponse]  # type: ignore[assignment]
     """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
     from the process, and survives its restart, its move to another node and a new registration. A repeated call
     replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
@@ -189,20 +133,12 @@ class DiscoveryServiceAsyncStub:
     Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
     if 2,000 instances and nodes are in maintenance.
     """
-
-    EndMaintenance: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse,
-    ]
+    EndMaintenance: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceEndMaintenanceRequest, _discovery_pb2.DiscoveryServiceEndMaintenanceResponse]  # type: ignore[assignment]
     """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
-
-    ListMaintenance: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
-        gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse,
-    ]
+    ListMaintenance: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListMaintenanceRequest, _discovery_pb2.DiscoveryServiceListMaintenanceResponse]  # type: ignore[assignment]
     """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
 
-class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
+class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, or when its node is DEAD or LEFT.
@@ -211,12 +147,12 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Hold(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceHoldRequest,
+        request: _discovery_pb2.DiscoveryServiceHoldRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceHoldResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceHoldResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_discovery_pb2.DiscoveryServiceHoldResponse], _abc.AsyncIterator[_discovery_pb2.DiscoveryServiceHoldResponse]]:
         """Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
         whenever its health changes. The instance is removed when the connection closes, including when the client is
         killed.
@@ -225,36 +161,36 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Register(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterRequest,
+        request: _discovery_pb2.DiscoveryServiceRegisterRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceRegisterResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceRegisterResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceRegisterResponse]]:
         """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Deregister(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterRequest,
+        request: _discovery_pb2.DiscoveryServiceDeregisterRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceDeregisterResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceDeregisterResponse]]:
         """Removes an instance, regardless of how and at which nodes it was registered."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def DeregisterScoped(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
+        request: _discovery_pb2.DiscoveryServiceDeregisterScopedRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceDeregisterScopedResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceDeregisterScopedResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceDeregisterScopedResponse]]:
         """Removes an instance at one node or at all nodes, as the caller states."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Resolve(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveRequest,
+        request: _discovery_pb2.DiscoveryServiceResolveRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceResolveResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceResolveResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceResolveResponse]]:
         """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
         the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
         each call, so callers that take the first one spread their load evenly. An empty result is not an error.
@@ -262,12 +198,12 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Watch(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceWatchRequest,
+        request: _discovery_pb2.DiscoveryServiceWatchRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceWatchResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceWatchResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_discovery_pb2.DiscoveryServiceWatchResponse], _abc.AsyncIterator[_discovery_pb2.DiscoveryServiceWatchResponse]]:
         """Streams the result of Resolve, initially and after every change. Each response replaces the previous one. The order
         is kept as stable as possible during a call.
 
@@ -275,20 +211,20 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         `max_watchers` rejects the call with reason WATCH_LIMIT.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def List(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListRequest,
+        request: _discovery_pb2.DiscoveryServiceListRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceListResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceListResponse]]:
         """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def StartMaintenance(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
+        request: _discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceStartMaintenanceResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceStartMaintenanceResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceStartMaintenanceResponse]]:
         """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
         from the process, and survives its restart, its move to another node and a new registration. A repeated call
         replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
@@ -298,20 +234,20 @@ class DiscoveryServiceServicer(metaclass=abc.ABCMeta):
         if 2,000 instances and nodes are in maintenance.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def EndMaintenance(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceRequest,
+        request: _discovery_pb2.DiscoveryServiceEndMaintenanceRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceEndMaintenanceResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceEndMaintenanceResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceEndMaintenanceResponse]]:
         """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListMaintenance(
         self,
-        request: gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceRequest,
+        request: _discovery_pb2.DiscoveryServiceListMaintenanceRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.discovery_pb2.DiscoveryServiceListMaintenanceResponse]]:
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceListMaintenanceResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceListMaintenanceResponse]]:
         """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
 
-def add_DiscoveryServiceServicer_to_server(servicer: DiscoveryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_DiscoveryServiceServicer_to_server(servicer: DiscoveryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,30 +3,30 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _SubscriptionStart:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SubscriptionStartEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SubscriptionStart.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SubscriptionStartEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SubscriptionStart.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SUBSCRIPTION_START_UNSPECIFIED: _SubscriptionStart.ValueType  # 0
     """The same as NOW."""
     SUBSCRIPTION_START_NOW: _SubscriptionStart.ValueType  # 1
@@ -43,14 +43,14 @@ SUBSCRIPTION_START_NOW: SubscriptionStart.ValueType  # 1
 """Events that reach this node from now on. A node that has not synced with its cluster yet syncs first."""
 SUBSCRIPTION_START_RETAINED: SubscriptionStart.ValueType  # 2
 """The events that this node still retains, then new ones."""
-global___SubscriptionStart = SubscriptionStart
+Global___SubscriptionStart: _TypeAlias = SubscriptionStart  # noqa: Y015
 
 class _SubscriptionEventKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SubscriptionEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SubscriptionEventKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SubscriptionEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SubscriptionEventKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SUBSCRIPTION_EVENT_KIND_UNSPECIFIED: _SubscriptionEventKind.ValueType  # 0
     """Never sent."""
     SUBSCRIPTION_EVENT_KIND_RESET: _SubscriptionEventKind.ValueType  # 1
@@ -93,14 +93,14 @@ SUBSCRIPTION_EVENT_KIND_POSITION: SubscriptionEventKind.ValueType  # 31
 """The subscriber's position has advanced without an event for it. Sent only with `report_position`, after CURRENT, at
 most every few seconds and when the node stops. Has only `position` and `resume_token`.
 """
-global___SubscriptionEventKind = SubscriptionEventKind
+Global___SubscriptionEventKind: _TypeAlias = SubscriptionEventKind  # noqa: Y015
 
 class _ResetCause:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _ResetCauseEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_ResetCause.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _ResetCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_ResetCause.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     RESET_CAUSE_UNSPECIFIED: _ResetCause.ValueType  # 0
     """Not a RESET. Treat a RESET without a known cause as EVENTS_MAY_BE_LOST."""
     RESET_CAUSE_EVENTS_MAY_REPEAT: _ResetCause.ValueType  # 1
@@ -125,170 +125,179 @@ RESET_CAUSE_EVENTS_MAY_BE_LOST: ResetCause.ValueType  # 2
 """Events may be missing and will not be delivered. Rebuild whatever depends on them: flush the cache, for example. At
 the start of a stream, events may also repeat, as with EVENTS_MAY_REPEAT.
 """
-global___ResetCause = ResetCause
+Global___ResetCause: _TypeAlias = ResetCause  # noqa: Y015
 
-@typing.final
-class Event(google.protobuf.message.Message):
+@_typing.final
+class Event(_message.Message):
     """One event."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    ORDERING_KEY_FIELD_NUMBER: builtins.int
-    DOT_FIELD_NUMBER: builtins.int
-    CLOCK_FIELD_NUMBER: builtins.int
-    PUBLISH_TIME_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    topic: builtins.str
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    ORDERING_KEY_FIELD_NUMBER: _builtins.int
+    DOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    PUBLISH_TIME_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
     """The topic."""
-    ordering_key: builtins.str
+    ordering_key: _builtins.str
     """The publisher's ordering key. Empty if it gave none."""
-    clock: builtins.int
+    clock: _builtins.int
     """Lamport clock: greater than that of every event that the publisher had seen."""
-    request_id: builtins.str
+    request_id: _builtins.str
     """The publisher's `request_id`. Empty if it gave none."""
-    @property
-    def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def payload(self) -> _common_pb2.Value:
         """The content."""
 
-    @property
-    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def dot(self) -> _common_pb2.Dot:
         """The event's unique ID."""
 
-    @property
-    def publish_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def publish_time(self) -> _timestamp_pb2.Timestamp:
         """When the event was published, by the clock of the node that accepted it, in whole milliseconds."""
 
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        payload: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        ordering_key: builtins.str = ...,
-        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        clock: builtins.int = ...,
-        publish_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        request_id: builtins.str = ...,
+        topic: _builtins.str = ...,
+        payload: _common_pb2.Value | None = ...,
+        ordering_key: _builtins.str = ...,
+        dot: _common_pb2.Dot | None = ...,
+        clock: _builtins.int = ...,
+        publish_time: _timestamp_pb2.Timestamp | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["dot", b"dot", "payload", b"payload", "publish_time", b"publish_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["clock", b"clock", "dot", b"dot", "ordering_key", b"ordering_key", "payload", b"payload", "publish_time", b"publish_time", "request_id", b"request_id", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dot", b"dot", "payload", b"payload", "publish_time", b"publish_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "dot", b"dot", "ordering_key", b"ordering_key", "payload", b"payload", "publish_time", b"publish_time", "request_id", b"request_id", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Event = Event
+Global___Event: _TypeAlias = Event  # noqa: Y015
 
-@typing.final
-class EventServicePublishRequest(google.protobuf.message.Message):
+@_typing.final
+class EventServicePublishRequest(_message.Message):
     """Request of Publish."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPIC_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    ORDERING_KEY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    REQUEST_ID_FIELD_NUMBER: builtins.int
-    topic: builtins.str
+    TOPIC_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    ORDERING_KEY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    REQUEST_ID_FIELD_NUMBER: _builtins.int
+    topic: _builtins.str
     """The topic: UTF-8, 1 to 512 bytes, without `*`."""
-    ordering_key: builtins.str
+    ordering_key: _builtins.str
     """Passed on to subscribers, which can partition their work by it. At most 512 bytes. It does not affect the order:
     events from one origin are always ordered, so publish all events of a key on one node to keep them in order.
     """
-    request_id: builtins.str
+    request_id: _builtins.str
     """Idempotency key for this event within its topic, such as a UUID. At most 128 bytes. While a node retains an event,
     it delivers no other event with the same ID and topic, so a call whose outcome is unknown can be retried on any
     node. The same ID with another payload is INVALID_ARGUMENT. Empty: every call is a new event.
     """
-    @property
-    def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def payload(self) -> _common_pb2.Value:
         """The content. Required, with one of its kinds set. May be empty. The size limit is `max_value_bytes`, but never
         below 64 KiB or above 1 MiB.
         """
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The event gets a greater Lamport clock than this session. Absent: no condition."""
 
     def __init__(
         self,
         *,
-        topic: builtins.str = ...,
-        payload: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        ordering_key: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        request_id: builtins.str = ...,
+        topic: _builtins.str = ...,
+        payload: _common_pb2.Value | None = ...,
+        ordering_key: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        request_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payload", b"payload", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["ordering_key", b"ordering_key", "payload", b"payload", "request_id", b"request_id", "session", b"session", "topic", b"topic"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["ordering_key", b"ordering_key", "payload", b"payload", "request_id", b"request_id", "session", b"session", "topic", b"topic"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EventServicePublishRequest = EventServicePublishRequest
+Global___EventServicePublishRequest: _TypeAlias = EventServicePublishRequest  # noqa: Y015
 
-@typing.final
-class EventServicePublishResponse(google.protobuf.message.Message):
+@_typing.final
+class EventServicePublishResponse(_message.Message):
     """Response of Publish."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    REPEATED_REQUEST_FIELD_NUMBER: builtins.int
-    repeated_request: builtins.bool
+    SESSION_FIELD_NUMBER: _builtins.int
+    REPEATED_REQUEST_FIELD_NUMBER: _builtins.int
+    repeated_request: _builtins.bool
     """Whether this node had an event with the same `request_id` and topic, so that this call changed nothing."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this event. Its only dot is the event's."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        repeated_request: builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        repeated_request: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["repeated_request", b"repeated_request", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["repeated_request", b"repeated_request", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EventServicePublishResponse = EventServicePublishResponse
+Global___EventServicePublishResponse: _TypeAlias = EventServicePublishResponse  # noqa: Y015
 
-@typing.final
-class EventServiceSubscribeRequest(google.protobuf.message.Message):
+@_typing.final
+class EventServiceSubscribeRequest(_message.Message):
     """Request of Subscribe."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    TOPICS_FIELD_NUMBER: builtins.int
-    START_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    BEFORE_FIELD_NUMBER: builtins.int
-    REPORT_SYNC_FIELD_NUMBER: builtins.int
-    REPORT_POSITION_FIELD_NUMBER: builtins.int
-    ALLOW_BATCHES_FIELD_NUMBER: builtins.int
-    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
-    start: global___SubscriptionStart.ValueType
+    TOPICS_FIELD_NUMBER: _builtins.int
+    START_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    REPORT_SYNC_FIELD_NUMBER: _builtins.int
+    REPORT_POSITION_FIELD_NUMBER: _builtins.int
+    ALLOW_BATCHES_FIELD_NUMBER: _builtins.int
+    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    start: Global___SubscriptionStart.ValueType
     """Where to start if there is no resume token. Default: NOW."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """The last `resume_token` received for the same topics. The node then sends only later events. If it no longer has
     them, or the token is from another node, it sends RESET and then all retained events. Some of these may be
     duplicates, which their dots identify. Empty for a new subscription.
     """
-    report_sync: builtins.bool
+    report_sync: _builtins.bool
     """Whether to send SYNC whenever the node's sync status changes. Default: false."""
-    report_position: builtins.bool
+    report_position: _builtins.bool
     """Whether to send `position`. Without it, a failover reports EVENTS_MAY_BE_LOST more often than necessary."""
-    allow_batches: builtins.bool
+    allow_batches: _builtins.bool
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
-    batch_interval_milliseconds: builtins.int
+    batch_interval_milliseconds: _builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.
     """
-    @property
-    def topics(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def topics(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Topics, or prefixes of topics that end in `*`. `*` alone means all topics. 1 to 100, each at most 512 bytes."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The subscription begins once this node has the session's writes. Absent: no wait."""
 
-    @property
-    def before(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Dot]:
+    @_builtins.property
+    def before(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Dot]:
         """The subscriber's position, to be sent with a token: for each origin, the highest sequence among the received
         `before`, `position` and event dots. Events up to these are left out, so that a failover repeats none. The node also
         compares them with the events that it no longer has, to choose `reset_cause`. At most 10,000; drop the origins with
@@ -298,82 +307,88 @@ class EventServiceSubscribeRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        topics: collections.abc.Iterable[builtins.str] | None = ...,
-        start: global___SubscriptionStart.ValueType = ...,
-        resume_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        before: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Dot] | None = ...,
-        report_sync: builtins.bool = ...,
-        report_position: builtins.bool = ...,
-        allow_batches: builtins.bool = ...,
-        batch_interval_milliseconds: builtins.int = ...,
+        topics: _abc.Iterable[_builtins.str] | None = ...,
+        start: Global___SubscriptionStart.ValueType = ...,
+        resume_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        before: _abc.Iterable[_common_pb2.Dot] | None = ...,
+        report_sync: _builtins.bool = ...,
+        report_position: _builtins.bool = ...,
+        allow_batches: _builtins.bool = ...,
+        batch_interval_milliseconds: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "before", b"before", "report_position", b"report_position", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session", "start", b"start", "topics", b"topics"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "before", b"before", "report_position", b"report_position", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session", "start", b"start", "topics", b"topics"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EventServiceSubscribeRequest = EventServiceSubscribeRequest
+Global___EventServiceSubscribeRequest: _TypeAlias = EventServiceSubscribeRequest  # noqa: Y015
 
-@typing.final
-class EventServiceSubscribeResponse(google.protobuf.message.Message):
+@_typing.final
+class EventServiceSubscribeResponse(_message.Message):
     """Response of Subscribe."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    EVENT_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    BEFORE_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    RESET_CAUSE_FIELD_NUMBER: builtins.int
-    POSITION_FIELD_NUMBER: builtins.int
-    BATCH_FIELD_NUMBER: builtins.int
-    kind: global___SubscriptionEventKind.ValueType
+    KIND_FIELD_NUMBER: _builtins.int
+    EVENT_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    BEFORE_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    RESET_CAUSE_FIELD_NUMBER: _builtins.int
+    POSITION_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    kind: Global___SubscriptionEventKind.ValueType
     """The kind of response."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """The token that resumes the subscription after this response. Empty before CURRENT."""
-    cause: builtins.str
+    cause: _builtins.str
     """In RESET and CURRENT: a human-readable cause."""
-    reset_cause: global___ResetCause.ValueType
+    reset_cause: Global___ResetCause.ValueType
     """In RESET: whether events may be lost or only repeat."""
-    @property
-    def event(self) -> global___Event:
+    @_builtins.property
+    def event(self) -> Global___Event:
         """The event. Absent in RESET and CURRENT."""
 
-    @property
-    def before(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Dot]:
+    @_builtins.property
+    def before(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Dot]:
         """In CURRENT: the last event of each origin that is older than the subscription. Send it with the token. Without it,
         a node that does not know the token also sends events from before the subscription. Empty with RETAINED.
         """
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """In CURRENT and SYNC: the node's sync state."""
 
-    @property
-    def position(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Dot]:
+    @_builtins.property
+    def position(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Dot]:
         """In CURRENT and POSITION, with `report_position`: up to these sequences, every event of each origin was sent, is not
         part of the subscription, or was reported as lost. POSITION has only the origins that changed. At most 10,000.
         """
 
-    @property
-    def batch(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___EventServiceSubscribeResponse]:
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___EventServiceSubscribeResponse]:
         """With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields."""
 
     def __init__(
         self,
         *,
-        kind: global___SubscriptionEventKind.ValueType = ...,
-        event: global___Event | None = ...,
-        resume_token: builtins.str = ...,
-        cause: builtins.str = ...,
-        before: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Dot] | None = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        reset_cause: global___ResetCause.ValueType = ...,
-        position: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Dot] | None = ...,
-        batch: collections.abc.Iterable[global___EventServiceSubscribeResponse] | None = ...,
+        kind: Global___SubscriptionEventKind.ValueType = ...,
+        event: Global___Event | None = ...,
+        resume_token: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        before: _abc.Iterable[_common_pb2.Dot] | None = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        reset_cause: Global___ResetCause.ValueType = ...,
+        position: _abc.Iterable[_common_pb2.Dot] | None = ...,
+        batch: _abc.Iterable[Global___EventServiceSubscribeResponse] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["event", b"event", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch", "before", b"before", "cause", b"cause", "event", b"event", "kind", b"kind", "position", b"position", "reset_cause", b"reset_cause", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["event", b"event", "sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "before", b"before", "cause", b"cause", "event", b"event", "kind", b"kind", "position", b"position", "reset_cause", b"reset_cause", "resume_token", b"resume_token", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___EventServiceSubscribeResponse = EventServiceSubscribeResponse
+Global___EventServiceSubscribeResponse: _TypeAlias = EventServiceSubscribeResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import event_pb2 as gossip_dot_v1_dot_event__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/event_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/event_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class EventServiceStub(object):
+class EventServiceStub:
     """Pub/sub. An event that is published on one node is delivered once to each subscriber on every node. Nodes retain
     events for `event_retention` (60 s), for late subscribers and for nodes that were partitioned. Two Publish calls are
     two events, even with equal content, unless they have the same `request_id`.
@@ -49,7 +49,7 @@ class EventServiceStub(object):
                 _registered_method=True)
 
 
-class EventServiceServicer(object):
+class EventServiceServicer:
     """Pub/sub. An event that is published on one node is delivered once to each subscriber on every node. Nodes retain
     events for `event_retention` (60 s), for late subscribers and for nodes that were partitioned. Two Publish calls are
     two events, even with equal content, unless they have the same `request_id`.
@@ -95,7 +95,7 @@ def add_EventServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class EventService(object):
+class EventService:
     """Pub/sub. An event that is published on one node is delivered once to each subscriber on every node. Nodes retain
     events for `event_retention` (60 s), for late subscribers and for nodes that were partitioned. Two Publish calls are
     two events, even with equal content, unless they have the same `request_id`.

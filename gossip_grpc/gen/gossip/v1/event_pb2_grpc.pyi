@@ -3,19 +3,28 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.event_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import event_pb2 as _event_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class EventServiceStub:
     """Pub/sub. An event that is published on one node is delivered once to each subscriber on every node. Nodes retain
@@ -23,19 +32,15 @@ class EventServiceStub:
     two events, even with equal content, unless they have the same `request_id`.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Publish: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServicePublishRequest,
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServicePublishResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> EventServiceAsyncStub: ...
+    Publish: _grpc.UnaryUnaryMultiCallable[_event_pb2.EventServicePublishRequest, _event_pb2.EventServicePublishResponse]
     """Publishes one event. If the outcome of a call is unknown, retry it only if it had a `request_id`. UNAVAILABLE
     (reason NOT_READY) until the node has synced once with its cluster.
     """
-
-    Subscribe: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServiceSubscribeRequest,
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServiceSubscribeResponse,
-    ]
+    Subscribe: _grpc.UnaryStreamMultiCallable[_event_pb2.EventServiceSubscribeRequest, _event_pb2.EventServiceSubscribeResponse]
     """Streams the events of some topics. Events from one origin arrive in the order in which they were published.
 
     The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A slow consumer is
@@ -43,24 +48,19 @@ class EventServiceStub:
     that has reached `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
 
-class EventServiceAsyncStub:
+@_typing.type_check_only
+class EventServiceAsyncStub(EventServiceStub):
     """Pub/sub. An event that is published on one node is delivered once to each subscriber on every node. Nodes retain
     events for `event_retention` (60 s), for late subscribers and for nodes that were partitioned. Two Publish calls are
     two events, even with equal content, unless they have the same `request_id`.
     """
 
-    Publish: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServicePublishRequest,
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServicePublishResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Publish: _aio.UnaryUnaryMultiCallable[_event_pb2.EventServicePublishRequest, _event_pb2.EventServicePublishResponse]  # type: ignore[assignment]
     """Publishes one event. If the outcome of a call is unknown, retry it only if it had a `request_id`. UNAVAILABLE
     (reason NOT_READY) until the node has synced once with its cluster.
     """
-
-    Subscribe: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServiceSubscribeRequest,
-        gossip_grpc.gen.gossip.v1.event_pb2.EventServiceSubscribeResponse,
-    ]
+    Subscribe: _aio.UnaryStreamMultiCallable[_event_pb2.EventServiceSubscribeRequest, _event_pb2.EventServiceSubscribeResponse]  # type: ignore[assignment]
     """Streams the events of some topics. Events from one origin arrive in the order in which they were published.
 
     The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A slow consumer is
@@ -68,28 +68,28 @@ class EventServiceAsyncStub:
     that has reached `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
 
-class EventServiceServicer(metaclass=abc.ABCMeta):
+class EventServiceServicer(metaclass=_abc_1.ABCMeta):
     """Pub/sub. An event that is published on one node is delivered once to each subscriber on every node. Nodes retain
     events for `event_retention` (60 s), for late subscribers and for nodes that were partitioned. Two Publish calls are
     two events, even with equal content, unless they have the same `request_id`.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Publish(
         self,
-        request: gossip_grpc.gen.gossip.v1.event_pb2.EventServicePublishRequest,
+        request: _event_pb2.EventServicePublishRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.event_pb2.EventServicePublishResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.event_pb2.EventServicePublishResponse]]:
+    ) -> _typing.Union[_event_pb2.EventServicePublishResponse, _abc.Awaitable[_event_pb2.EventServicePublishResponse]]:
         """Publishes one event. If the outcome of a call is unknown, retry it only if it had a `request_id`. UNAVAILABLE
         (reason NOT_READY) until the node has synced once with its cluster.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Subscribe(
         self,
-        request: gossip_grpc.gen.gossip.v1.event_pb2.EventServiceSubscribeRequest,
+        request: _event_pb2.EventServiceSubscribeRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.event_pb2.EventServiceSubscribeResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.event_pb2.EventServiceSubscribeResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_event_pb2.EventServiceSubscribeResponse], _abc.AsyncIterator[_event_pb2.EventServiceSubscribeResponse]]:
         """Streams the events of some topics. Events from one origin arrive in the order in which they were published.
 
         The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A slow consumer is
@@ -97,4 +97,4 @@ class EventServiceServicer(metaclass=abc.ABCMeta):
         that has reached `max_watchers` rejects the call with reason WATCH_LIMIT.
         """
 
-def add_EventServiceServicer_to_server(servicer: EventServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_EventServiceServicer_to_server(servicer: EventServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,30 +3,30 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _VersionState:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _VersionStateEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_VersionState.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _VersionStateEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_VersionState.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     VERSION_STATE_UNSPECIFIED: _VersionState.ValueType  # 0
     """Never sent."""
     VERSION_STATE_CURRENT: _VersionState.ValueType  # 1
@@ -51,182 +51,192 @@ VERSION_STATE_DELETED: VersionState.ValueType  # 3
 """A delete has replaced it."""
 VERSION_STATE_EXPIRED: VersionState.ValueType  # 4
 """Its TTL has run out, or the node that it was bound to is gone. For a delete: its tombstone was purged."""
-global___VersionState = VersionState
+Global___VersionState: _TypeAlias = VersionState  # noqa: Y015
 
-@typing.final
-class Author(google.protobuf.message.Message):
+@_typing.final
+class Author(_message.Message):
     """The client that made a write."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CREDENTIAL_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    HOST_FIELD_NUMBER: builtins.int
-    credential: builtins.str
+    CREDENTIAL_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    HOST_FIELD_NUMBER: _builtins.int
+    credential: _builtins.str
     """Its name in the access file or in its certificate, or `cluster key`. Empty if the node authenticates no clients."""
-    name: builtins.str
+    name: _builtins.str
     """The name that the client has given itself, which is not verified. May be empty."""
-    host: builtins.str
+    host: _builtins.str
     """The host from which it called. May be empty."""
     def __init__(
         self,
         *,
-        credential: builtins.str = ...,
-        name: builtins.str = ...,
-        host: builtins.str = ...,
+        credential: _builtins.str = ...,
+        name: _builtins.str = ...,
+        host: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["credential", b"credential", "host", b"host", "name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["credential", b"credential", "host", b"host", "name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Author = Author
+Global___Author: _TypeAlias = Author  # noqa: Y015
 
-@typing.final
-class Version(google.protobuf.message.Message):
+@_typing.final
+class Version(_message.Message):
     """One write of a key: a put or a delete."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    IS_DELETE_FIELD_NUMBER: builtins.int
-    DOT_FIELD_NUMBER: builtins.int
-    CLOCK_FIELD_NUMBER: builtins.int
-    AUTHOR_FIELD_NUMBER: builtins.int
-    STATE_FIELD_NUMBER: builtins.int
-    REPLACED_BY_FIELD_NUMBER: builtins.int
-    END_TIME_FIELD_NUMBER: builtins.int
-    EXPIRE_TIME_FIELD_NUMBER: builtins.int
-    NODE_BOUND_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    IS_DELETE_FIELD_NUMBER: _builtins.int
+    DOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    AUTHOR_FIELD_NUMBER: _builtins.int
+    STATE_FIELD_NUMBER: _builtins.int
+    REPLACED_BY_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    NODE_BOUND_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key."""
-    is_delete: builtins.bool
+    is_delete: _builtins.bool
     """Whether the write is a delete."""
-    clock: builtins.int
+    clock: _builtins.int
     """Lamport clock of the write. From 10^15 on it is a hybrid clock: the Unix time of the write, in microseconds."""
-    state: global___VersionState.ValueType
+    state: Global___VersionState.ValueType
     """Whether the version is current, or how it ended."""
-    node_bound: builtins.bool
+    node_bound: _builtins.bool
     """Whether the value is bound to the node that accepted it."""
-    @property
-    def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def value(self) -> _common_pb2.Value:
         """The value. Absent for a delete, and in a listing without `with_values`."""
 
-    @property
-    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def dot(self) -> _common_pb2.Dot:
         """The ID of the write, which names the node that accepted it."""
 
-    @property
-    def author(self) -> global___Author:
+    @_builtins.property
+    def author(self) -> Global___Author:
         """The client that made the write. Only the node that accepted the write knows it, so it may be absent."""
 
-    @property
-    def replaced_by(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def replaced_by(self) -> _common_pb2.Dot:
         """The write that replaced it. Absent if there is none, or if it was a delete whose tombstone has been purged."""
 
-    @property
-    def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def end_time(self) -> _timestamp_pb2.Timestamp:
         """When a node saw the version end, by that node's clock. Absent while it is current."""
 
-    @property
-    def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
         """When the value's TTL ends, or would have ended. Absent if it has none, or if the stored version lacks it."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        is_delete: builtins.bool = ...,
-        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        clock: builtins.int = ...,
-        author: global___Author | None = ...,
-        state: global___VersionState.ValueType = ...,
-        replaced_by: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        end_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        node_bound: builtins.bool = ...,
+        key: _builtins.str = ...,
+        value: _common_pb2.Value | None = ...,
+        is_delete: _builtins.bool = ...,
+        dot: _common_pb2.Dot | None = ...,
+        clock: _builtins.int = ...,
+        author: Global___Author | None = ...,
+        state: Global___VersionState.ValueType = ...,
+        replaced_by: _common_pb2.Dot | None = ...,
+        end_time: _timestamp_pb2.Timestamp | None = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+        node_bound: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["author", b"author", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "replaced_by", b"replaced_by", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["author", b"author", "clock", b"clock", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "is_delete", b"is_delete", "key", b"key", "node_bound", b"node_bound", "replaced_by", b"replaced_by", "state", b"state", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "replaced_by", b"replaced_by", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "clock", b"clock", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "is_delete", b"is_delete", "key", b"key", "node_bound", b"node_bound", "replaced_by", b"replaced_by", "state", b"state", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Version = Version
+Global___Version: _TypeAlias = Version  # noqa: Y015
 
-@typing.final
-class HistoryGap(google.protobuf.message.Message):
+@_typing.final
+class HistoryGap(_message.Message):
     """A period in which a journal may have missed versions."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    START_TIME_FIELD_NUMBER: builtins.int
-    END_TIME_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    cause: builtins.str
+    START_TIME_FIELD_NUMBER: _builtins.int
+    END_TIME_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    cause: _builtins.str
     """A human-readable cause."""
-    @property
-    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
         """Its start, by the node's clock."""
 
-    @property
-    def end_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def end_time(self) -> _timestamp_pb2.Timestamp:
         """Its end, by the node's clock."""
 
     def __init__(
         self,
         *,
-        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        end_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        cause: builtins.str = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        end_time: _timestamp_pb2.Timestamp | None = ...,
+        cause: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["end_time", b"end_time", "start_time", b"start_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["cause", b"cause", "end_time", b"end_time", "start_time", b"start_time"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "end_time", b"end_time", "start_time", b"start_time"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistoryGap = HistoryGap
+Global___HistoryGap: _TypeAlias = HistoryGap  # noqa: Y015
 
-@typing.final
-class HistorySource(google.protobuf.message.Message):
+@_typing.final
+class HistorySource(_message.Message):
     """A node whose journal was selected."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    PROBLEM_FIELD_NUMBER: builtins.int
-    IS_OFF_FIELD_NUMBER: builtins.int
-    START_TIME_FIELD_NUMBER: builtins.int
-    GAPS_FIELD_NUMBER: builtins.int
-    READ_TIME_FIELD_NUMBER: builtins.int
-    STARTS_WITH_DATA_FIELD_NUMBER: builtins.int
-    PREFIXES_FIELD_NUMBER: builtins.int
-    MAX_BYTES_FIELD_NUMBER: builtins.int
-    MAY_BE_PARTITIONED_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    IS_OFF_FIELD_NUMBER: _builtins.int
+    START_TIME_FIELD_NUMBER: _builtins.int
+    GAPS_FIELD_NUMBER: _builtins.int
+    READ_TIME_FIELD_NUMBER: _builtins.int
+    STARTS_WITH_DATA_FIELD_NUMBER: _builtins.int
+    PREFIXES_FIELD_NUMBER: _builtins.int
+    MAX_BYTES_FIELD_NUMBER: _builtins.int
+    MAY_BE_PARTITIONED_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The node's ID."""
-    problem: builtins.str
+    problem: _builtins.str
     """Why the response lacks this node's versions, as a phrase that follows its ID. Empty if it has them."""
-    is_off: builtins.bool
+    is_off: _builtins.bool
     """Whether the problem is that the node keeps no history of these keys."""
-    starts_with_data: builtins.bool
+    starts_with_data: _builtins.bool
     """Whether the journal is as old as the node's keys, and has removed no version, so that nothing precedes
     `start_time`.
     """
-    max_bytes: builtins.int
+    max_bytes: _builtins.int
     """The node's `history_max_bytes`. 0 if there is a problem."""
-    may_be_partitioned: builtins.bool
+    may_be_partitioned: _builtins.bool
     """Whether the node is unreachable but may be running, so that it may accept writes which the response lacks. False if
     its host refuses connections. Set only on the first page of ListChanges.
     """
-    @property
-    def start_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
         """The journal has the versions that ended since this time, apart from `gaps`. Absent if there is a problem."""
 
-    @property
-    def gaps(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistoryGap]:
+    @_builtins.property
+    def gaps(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistoryGap]:
         """The gaps since then, oldest first. At most 20; older ones are merged."""
 
-    @property
-    def read_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def read_time(self) -> _timestamp_pb2.Timestamp:
         """The node's time when it read the journal. Absent if there is a problem."""
 
-    @property
-    def prefixes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def prefixes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The parts of the requested prefix that the node keeps and the caller may read, up to the first 10. This is the
         prefix itself if nothing is left out. Empty in Get.
         """
@@ -234,251 +244,275 @@ class HistorySource(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        problem: builtins.str = ...,
-        is_off: builtins.bool = ...,
-        start_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        gaps: collections.abc.Iterable[global___HistoryGap] | None = ...,
-        read_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        starts_with_data: builtins.bool = ...,
-        prefixes: collections.abc.Iterable[builtins.str] | None = ...,
-        max_bytes: builtins.int = ...,
-        may_be_partitioned: builtins.bool = ...,
+        node_id: _builtins.str = ...,
+        problem: _builtins.str = ...,
+        is_off: _builtins.bool = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+        gaps: _abc.Iterable[Global___HistoryGap] | None = ...,
+        read_time: _timestamp_pb2.Timestamp | None = ...,
+        starts_with_data: _builtins.bool = ...,
+        prefixes: _abc.Iterable[_builtins.str] | None = ...,
+        max_bytes: _builtins.int = ...,
+        may_be_partitioned: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["read_time", b"read_time", "start_time", b"start_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["gaps", b"gaps", "is_off", b"is_off", "max_bytes", b"max_bytes", "may_be_partitioned", b"may_be_partitioned", "node_id", b"node_id", "prefixes", b"prefixes", "problem", b"problem", "read_time", b"read_time", "start_time", b"start_time", "starts_with_data", b"starts_with_data"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["read_time", b"read_time", "start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["gaps", b"gaps", "is_off", b"is_off", "max_bytes", b"max_bytes", "may_be_partitioned", b"may_be_partitioned", "node_id", b"node_id", "prefixes", b"prefixes", "problem", b"problem", "read_time", b"read_time", "start_time", b"start_time", "starts_with_data", b"starts_with_data"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistorySource = HistorySource
+Global___HistorySource: _TypeAlias = HistorySource  # noqa: Y015
 
-@typing.final
-class HistoryServiceGetRequest(google.protobuf.message.Message):
+@_typing.final
+class HistoryServiceGetRequest(_message.Message):
     """Request of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ALL_NODES_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ALL_NODES_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The member whose journal to read, through the connected node. Default: the connected node."""
-    all_nodes: builtins.bool
+    all_nodes: _builtins.bool
     """Whether to merge the journals of all members that have not left. It excludes `node_id`. Default: false."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum versions per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`. It is valid on any node, and continues with the same journals."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The connected node first waits for the writes that this session has seen. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        node_id: builtins.str = ...,
-        all_nodes: builtins.bool = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        key: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        all_nodes: _builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["all_nodes", b"all_nodes", "key", b"key", "node_id", b"node_id", "page_size", b"page_size", "page_token", b"page_token", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_nodes", b"all_nodes", "key", b"key", "node_id", b"node_id", "page_size", b"page_size", "page_token", b"page_token", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistoryServiceGetRequest = HistoryServiceGetRequest
+Global___HistoryServiceGetRequest: _TypeAlias = HistoryServiceGetRequest  # noqa: Y015
 
-@typing.final
-class HistoryServiceGetResponse(google.protobuf.message.Message):
+@_typing.final
+class HistoryServiceGetResponse(_message.Message):
     """Response of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSIONS_FIELD_NUMBER: builtins.int
-    SOURCES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Version]:
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Version]:
         """The versions, newest first."""
 
-    @property
-    def sources(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistorySource]:
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistorySource]:
         """The selected nodes, in the order of their IDs."""
 
     def __init__(
         self,
         *,
-        versions: collections.abc.Iterable[global___Version] | None = ...,
-        sources: collections.abc.Iterable[global___HistorySource] | None = ...,
-        next_page_token: builtins.str = ...,
+        versions: _abc.Iterable[Global___Version] | None = ...,
+        sources: _abc.Iterable[Global___HistorySource] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistoryServiceGetResponse = HistoryServiceGetResponse
+Global___HistoryServiceGetResponse: _TypeAlias = HistoryServiceGetResponse  # noqa: Y015
 
-@typing.final
-class HistoryServiceListChangesRequest(google.protobuf.message.Message):
+@_typing.final
+class HistoryServiceListChangesRequest(_message.Message):
     """Request of ListChanges."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ALL_NODES_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    WITH_VALUES_FIELD_NUMBER: builtins.int
-    SINCE_TIME_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ALL_NODES_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    WITH_VALUES_FIELD_NUMBER: _builtins.int
+    SINCE_TIME_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys that have a history."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The member whose journal to read, as in Get. Default: the connected node."""
-    all_nodes: builtins.bool
+    all_nodes: _builtins.bool
     """Whether to merge the journals of all members that have not left. It excludes `node_id`. Default: false."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum versions per page, as in Get."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, as in Get."""
-    with_values: builtins.bool
+    with_values: _builtins.bool
     """Whether to include the values. Default: false."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The connected node first waits for the writes that this session has seen. Absent: no wait."""
 
-    @property
-    def since_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def since_time(self) -> _timestamp_pb2.Timestamp:
         """Only changes at or after this time. Absent: all versions."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        node_id: builtins.str = ...,
-        all_nodes: builtins.bool = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        with_values: builtins.bool = ...,
-        since_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        prefix: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        all_nodes: _builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        with_values: _builtins.bool = ...,
+        since_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "since_time", b"since_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["all_nodes", b"all_nodes", "node_id", b"node_id", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session", "since_time", b"since_time", "with_values", b"with_values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "since_time", b"since_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_nodes", b"all_nodes", "node_id", b"node_id", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session", "since_time", b"since_time", "with_values", b"with_values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistoryServiceListChangesRequest = HistoryServiceListChangesRequest
+Global___HistoryServiceListChangesRequest: _TypeAlias = HistoryServiceListChangesRequest  # noqa: Y015
 
-@typing.final
-class HistoryServiceListChangesResponse(google.protobuf.message.Message):
+@_typing.final
+class HistoryServiceListChangesResponse(_message.Message):
     """Response of ListChanges."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSIONS_FIELD_NUMBER: builtins.int
-    SOURCES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Version]:
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Version]:
         """The versions in key order, and newest first for each key. The versions of a key may continue on the next page."""
 
-    @property
-    def sources(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistorySource]:
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistorySource]:
         """The selected nodes, in the order of their IDs."""
 
     def __init__(
         self,
         *,
-        versions: collections.abc.Iterable[global___Version] | None = ...,
-        sources: collections.abc.Iterable[global___HistorySource] | None = ...,
-        next_page_token: builtins.str = ...,
+        versions: _abc.Iterable[Global___Version] | None = ...,
+        sources: _abc.Iterable[Global___HistorySource] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistoryServiceListChangesResponse = HistoryServiceListChangesResponse
+Global___HistoryServiceListChangesResponse: _TypeAlias = HistoryServiceListChangesResponse  # noqa: Y015
 
-@typing.final
-class HistoryServiceListDisplacedRequest(google.protobuf.message.Message):
+@_typing.final
+class HistoryServiceListDisplacedRequest(_message.Message):
     """Request of ListDisplaced."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    ALL_NODES_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    WITH_VALUES_FIELD_NUMBER: builtins.int
-    SINCE_TIME_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    ALL_NODES_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    WITH_VALUES_FIELD_NUMBER: _builtins.int
+    SINCE_TIME_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The member whose writes to list, as in Get. Default: the connected node."""
-    all_nodes: builtins.bool
+    all_nodes: _builtins.bool
     """Whether to list the writes of all members that have not left. It excludes `node_id`. Default: false."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum versions per page, as in Get."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, as in Get."""
-    with_values: builtins.bool
+    with_values: _builtins.bool
     """Whether to include the values. Default: false."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The connected node first waits for the writes that this session has seen. Absent: no wait."""
 
-    @property
-    def since_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def since_time(self) -> _timestamp_pb2.Timestamp:
         """Only writes that were displaced at or after this time. Absent: all."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        node_id: builtins.str = ...,
-        all_nodes: builtins.bool = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        with_values: builtins.bool = ...,
-        since_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        prefix: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        all_nodes: _builtins.bool = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        with_values: _builtins.bool = ...,
+        since_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "since_time", b"since_time"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["all_nodes", b"all_nodes", "node_id", b"node_id", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session", "since_time", b"since_time", "with_values", b"with_values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "since_time", b"since_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["all_nodes", b"all_nodes", "node_id", b"node_id", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session", "since_time", b"since_time", "with_values", b"with_values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistoryServiceListDisplacedRequest = HistoryServiceListDisplacedRequest
+Global___HistoryServiceListDisplacedRequest: _TypeAlias = HistoryServiceListDisplacedRequest  # noqa: Y015
 
-@typing.final
-class HistoryServiceListDisplacedResponse(google.protobuf.message.Message):
+@_typing.final
+class HistoryServiceListDisplacedResponse(_message.Message):
     """Response of ListDisplaced."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSIONS_FIELD_NUMBER: builtins.int
-    SOURCES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    SOURCES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Version]:
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Version]:
         """The displaced writes, in key order, and newest first for each key."""
 
-    @property
-    def sources(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___HistorySource]:
+    @_builtins.property
+    def sources(self) -> _containers.RepeatedCompositeFieldContainer[Global___HistorySource]:
         """The selected nodes, in the order of their IDs."""
 
     def __init__(
         self,
         *,
-        versions: collections.abc.Iterable[global___Version] | None = ...,
-        sources: collections.abc.Iterable[global___HistorySource] | None = ...,
-        next_page_token: builtins.str = ...,
+        versions: _abc.Iterable[Global___Version] | None = ...,
+        sources: _abc.Iterable[Global___HistorySource] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "sources", b"sources", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___HistoryServiceListDisplacedResponse = HistoryServiceListDisplacedResponse
+Global___HistoryServiceListDisplacedResponse: _TypeAlias = HistoryServiceListDisplacedResponse  # noqa: Y015

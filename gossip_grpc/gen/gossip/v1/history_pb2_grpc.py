@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import history_pb2 as gossip_dot_v1_dot_history__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/history_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/history_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class HistoryServiceStub(object):
+class HistoryServiceStub:
     """The earlier values of keys. A node keeps them in a local journal, for the prefixes in its `history_prefixes`. Journals
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
@@ -56,7 +56,7 @@ class HistoryServiceStub(object):
                 _registered_method=True)
 
 
-class HistoryServiceServicer(object):
+class HistoryServiceServicer:
     """The earlier values of keys. A node keeps them in a local journal, for the prefixes in its `history_prefixes`. Journals
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
@@ -113,7 +113,7 @@ def add_HistoryServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class HistoryService(object):
+class HistoryService:
     """The earlier values of keys. A node keeps them in a local journal, for the prefixes in its `history_prefixes`. Journals
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 

@@ -3,19 +3,28 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.history_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import history_pb2 as _history_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class HistoryServiceStub:
     """The earlier values of keys. A node keeps them in a local journal, for the prefixes in its `history_prefixes`. Journals
@@ -25,30 +34,23 @@ class HistoryServiceStub:
     be read is no error, but has a `problem` in `sources`.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Get: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> HistoryServiceAsyncStub: ...
+    Get: _grpc.UnaryUnaryMultiCallable[_history_pb2.HistoryServiceGetRequest, _history_pb2.HistoryServiceGetResponse]
     """Lists the versions of one key, newest first, including the current one. A key without any is no error."""
-
-    ListChanges: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesRequest,
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse,
-    ]
+    ListChanges: _grpc.UnaryUnaryMultiCallable[_history_pb2.HistoryServiceListChangesRequest, _history_pb2.HistoryServiceListChangesResponse]
     """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
     written or have ended since then, and the current versions of their keys.
     """
-
-    ListDisplaced: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedRequest,
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedResponse,
-    ]
+    ListDisplaced: _grpc.UnaryUnaryMultiCallable[_history_pb2.HistoryServiceListDisplacedRequest, _history_pb2.HistoryServiceListDisplacedResponse]
     """Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
     a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.
     """
 
-class HistoryServiceAsyncStub:
+@_typing.type_check_only
+class HistoryServiceAsyncStub(HistoryServiceStub):
     """The earlier values of keys. A node keeps them in a local journal, for the prefixes in its `history_prefixes`. Journals
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
@@ -56,29 +58,19 @@ class HistoryServiceAsyncStub:
     be read is no error, but has a `problem` in `sources`.
     """
 
-    Get: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Get: _aio.UnaryUnaryMultiCallable[_history_pb2.HistoryServiceGetRequest, _history_pb2.HistoryServiceGetResponse]  # type: ignore[assignment]
     """Lists the versions of one key, newest first, including the current one. A key without any is no error."""
-
-    ListChanges: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesRequest,
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse,
-    ]
+    ListChanges: _aio.UnaryUnaryMultiCallable[_history_pb2.HistoryServiceListChangesRequest, _history_pb2.HistoryServiceListChangesResponse]  # type: ignore[assignment]
     """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
     written or have ended since then, and the current versions of their keys.
     """
-
-    ListDisplaced: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedRequest,
-        gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedResponse,
-    ]
+    ListDisplaced: _aio.UnaryUnaryMultiCallable[_history_pb2.HistoryServiceListDisplacedRequest, _history_pb2.HistoryServiceListDisplacedResponse]  # type: ignore[assignment]
     """Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
     a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.
     """
 
-class HistoryServiceServicer(metaclass=abc.ABCMeta):
+class HistoryServiceServicer(metaclass=_abc_1.ABCMeta):
     """The earlier values of keys. A node keeps them in a local journal, for the prefixes in its `history_prefixes`. Journals
     are not replicated, so each response names the nodes that it comes from. To restore a value, Put it.
 
@@ -86,32 +78,32 @@ class HistoryServiceServicer(metaclass=abc.ABCMeta):
     be read is no error, but has a `problem` in `sources`.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Get(
         self,
-        request: gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetRequest,
+        request: _history_pb2.HistoryServiceGetRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceGetResponse]]:
+    ) -> _typing.Union[_history_pb2.HistoryServiceGetResponse, _abc.Awaitable[_history_pb2.HistoryServiceGetResponse]]:
         """Lists the versions of one key, newest first, including the current one. A key without any is no error."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListChanges(
         self,
-        request: gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesRequest,
+        request: _history_pb2.HistoryServiceListChangesRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListChangesResponse]]:
+    ) -> _typing.Union[_history_pb2.HistoryServiceListChangesResponse, _abc.Awaitable[_history_pb2.HistoryServiceListChangesResponse]]:
         """Lists what has changed under a prefix since a time, including deleted keys. The result has the versions that were
         written or have ended since then, and the current versions of their keys.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListDisplaced(
         self,
-        request: gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedRequest,
+        request: _history_pb2.HistoryServiceListDisplacedRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.history_pb2.HistoryServiceListDisplacedResponse]]:
+    ) -> _typing.Union[_history_pb2.HistoryServiceListDisplacedResponse, _abc.Awaitable[_history_pb2.HistoryServiceListDisplacedResponse]]:
         """Lists a node's own writes that another node has replaced or deleted, in key order. These are the writes that lost in
         a partition, and also those that were overwritten deliberately. A write of the same value displaces nothing.
         """
 
-def add_HistoryServiceServicer_to_server(servicer: HistoryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_HistoryServiceServicer_to_server(servicer: HistoryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

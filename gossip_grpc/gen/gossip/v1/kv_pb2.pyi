@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _KeyValueEventKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _KeyValueEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_KeyValueEventKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _KeyValueEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_KeyValueEventKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     KEY_VALUE_EVENT_KIND_UNSPECIFIED: _KeyValueEventKind.ValueType  # 0
     """Never sent."""
     KEY_VALUE_EVENT_KIND_RESET: _KeyValueEventKind.ValueType  # 1
@@ -80,39 +80,39 @@ KEY_VALUE_EVENT_KIND_SYNC: KeyValueEventKind.ValueType  # 30
 """The node's sync status has changed, or the node is still SYNCING. Sent only with `report_sync`. Has only `sync`,
 `cause` and, after CURRENT, `resume_token`.
 """
-global___KeyValueEventKind = KeyValueEventKind
+Global___KeyValueEventKind: _TypeAlias = KeyValueEventKind  # noqa: Y015
 
-@typing.final
-class Entry(google.protobuf.message.Message):
+@_typing.final
+class Entry(_message.Message):
     """A key with its value, and the write that set the value."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    DOT_FIELD_NUMBER: builtins.int
-    CLOCK_FIELD_NUMBER: builtins.int
-    EXPIRE_TIME_FIELD_NUMBER: builtins.int
-    NODE_BOUND_FIELD_NUMBER: builtins.int
-    IS_FOLDER_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    DOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    NODE_BOUND_FIELD_NUMBER: _builtins.int
+    IS_FOLDER_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key."""
-    clock: builtins.int
+    clock: _builtins.int
     """Lamport clock of that write. From 10^15 on it is a hybrid clock: the Unix time of the write, in microseconds."""
-    node_bound: builtins.bool
+    node_bound: _builtins.bool
     """Whether the value is bound to the node that wrote it: visible only while that node is a live member."""
-    is_folder: builtins.bool
+    is_folder: _builtins.bool
     """In a List with `separator`: whether `key` is a folder. A folder has no other fields."""
-    @property
-    def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def value(self) -> _common_pb2.Value:
         """The value."""
 
-    @property
-    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def dot(self) -> _common_pb2.Dot:
         """The ID of the write that set the value."""
 
-    @property
-    def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
         """When the value expires, by the clock of the node that wrote it, in whole milliseconds. Absent if it does not
         expire.
         """
@@ -120,36 +120,39 @@ class Entry(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        clock: builtins.int = ...,
-        expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        node_bound: builtins.bool = ...,
-        is_folder: builtins.bool = ...,
+        key: _builtins.str = ...,
+        value: _common_pb2.Value | None = ...,
+        dot: _common_pb2.Dot | None = ...,
+        clock: _builtins.int = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
+        node_bound: _builtins.bool = ...,
+        is_folder: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["dot", b"dot", "expire_time", b"expire_time", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["clock", b"clock", "dot", b"dot", "expire_time", b"expire_time", "is_folder", b"is_folder", "key", b"key", "node_bound", b"node_bound", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dot", b"dot", "expire_time", b"expire_time", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "dot", b"dot", "expire_time", b"expire_time", "is_folder", b"is_folder", "key", b"key", "node_bound", b"node_bound", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Entry = Entry
+Global___Entry: _TypeAlias = Entry  # noqa: Y015
 
-@typing.final
-class KeyValueServiceGetRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceGetRequest(_message.Message):
     """Request of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    LINEARIZABLE_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    linearizable: builtins.bool
+    linearizable: _builtins.bool
     """Whether a majority of the site's voters confirms that the response reflects every conditional write that was
     acknowledged before this call. It then fails as Apply does. Default: a local read.
     """
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen. The node waits for them until shortly before
         the deadline, and then fails with DEADLINE_EXCEEDED, reason SESSION_BEHIND, and the missing writes. Absent: no
         wait.
@@ -158,136 +161,148 @@ class KeyValueServiceGetRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        linearizable: builtins.bool = ...,
+        key: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        linearizable: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "linearizable", b"linearizable", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "linearizable", b"linearizable", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceGetRequest = KeyValueServiceGetRequest
+Global___KeyValueServiceGetRequest: _TypeAlias = KeyValueServiceGetRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServiceGetManyRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceGetManyRequest(_message.Message):
     """Request of GetMany."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEYS_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    LINEARIZABLE_FIELD_NUMBER: builtins.int
-    linearizable: builtins.bool
+    KEYS_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    linearizable: _builtins.bool
     """As in Get."""
-    @property
-    def keys(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def keys(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys: 1 to 100. Their values may have 3 MiB in all."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """As in Get."""
 
     def __init__(
         self,
         *,
-        keys: collections.abc.Iterable[builtins.str] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        linearizable: builtins.bool = ...,
+        keys: _abc.Iterable[_builtins.str] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        linearizable: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["keys", b"keys", "linearizable", b"linearizable", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys", b"keys", "linearizable", b"linearizable", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceGetManyRequest = KeyValueServiceGetManyRequest
+Global___KeyValueServiceGetManyRequest: _TypeAlias = KeyValueServiceGetManyRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServiceGetManyResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceGetManyResponse(_message.Message):
     """Response of GetMany."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Entry]:
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Entry]:
         """The entries of the keys that have a value, in the order of the request."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the writes that this response reflects."""
 
     def __init__(
         self,
         *,
-        entries: collections.abc.Iterable[global___Entry] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        entries: _abc.Iterable[Global___Entry] | None = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entries", b"entries", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceGetManyResponse = KeyValueServiceGetManyResponse
+Global___KeyValueServiceGetManyResponse: _TypeAlias = KeyValueServiceGetManyResponse  # noqa: Y015
 
-@typing.final
-class KeyValueServiceGetResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceGetResponse(_message.Message):
     """Response of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    IS_LINEARIZABLE_FIELD_NUMBER: builtins.int
-    is_linearizable: builtins.bool
+    ENTRY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    IS_LINEARIZABLE_FIELD_NUMBER: _builtins.int
+    is_linearizable: _builtins.bool
     """Confirms `linearizable`, which a node of the last release ignores."""
-    @property
-    def entry(self) -> global___Entry:
+    @_builtins.property
+    def entry(self) -> Global___Entry:
         """The requested entry. Always set."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the write that set the value. Always set."""
 
     def __init__(
         self,
         *,
-        entry: global___Entry | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        is_linearizable: builtins.bool = ...,
+        entry: Global___Entry | None = ...,
+        session: _common_pb2.Session | None = ...,
+        is_linearizable: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["entry", b"entry", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "is_linearizable", b"is_linearizable", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "is_linearizable", b"is_linearizable", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceGetResponse = KeyValueServiceGetResponse
+Global___KeyValueServiceGetResponse: _TypeAlias = KeyValueServiceGetResponse  # noqa: Y015
 
-@typing.final
-class KeyValueServicePutRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServicePutRequest(_message.Message):
     """Request of Put."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    NODE_BOUND_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    NODE_BOUND_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    node_bound: builtins.bool
+    node_bound: _builtins.bool
     """Whether the value is bound to this node. It is hidden everywhere while the node is DEAD or LEFT, and is deleted
     when the node is reaped or starts without its previous state. Default: false.
     """
-    @property
-    def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def value(self) -> _common_pb2.Value:
         """The value. Required, with one of its kinds set. At most 1 MiB (the node's `max_value_bytes`)."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The write wins over all writes that this session has seen. The node first waits for them, as in a read. Absent: no
         wait.
         """
 
-    @property
-    def ttl(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def ttl(self) -> _duration_pb2.Duration:
         """The TTL (time to live), counted from now on this node's clock. From 0.001 s to 315,360,000 s (ten years), rounded
         up to milliseconds. Absent: no expiry. The next Put of the key replaces the TTL.
         """
@@ -295,64 +310,70 @@ class KeyValueServicePutRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        ttl: google.protobuf.duration_pb2.Duration | None = ...,
-        node_bound: builtins.bool = ...,
+        key: _builtins.str = ...,
+        value: _common_pb2.Value | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        ttl: _duration_pb2.Duration | None = ...,
+        node_bound: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "ttl", b"ttl", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "key", b"key", "node_bound", b"node_bound", "session", b"session", "ttl", b"ttl", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "ttl", b"ttl", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "key", b"key", "node_bound", b"node_bound", "session", b"session", "ttl", b"ttl", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServicePutRequest = KeyValueServicePutRequest
+Global___KeyValueServicePutRequest: _TypeAlias = KeyValueServicePutRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServicePutResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServicePutResponse(_message.Message):
     """Response of Put."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    EXPIRE_TIME_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write."""
 
-    @property
-    def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
         """When the value expires, by this node's clock, in whole milliseconds. Absent if it does not expire."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expire_time", b"expire_time", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "expire_time", b"expire_time", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "expire_time", b"expire_time", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServicePutResponse = KeyValueServicePutResponse
+Global___KeyValueServicePutResponse: _TypeAlias = KeyValueServicePutResponse  # noqa: Y015
 
-@typing.final
-class KeyValueServiceDeleteRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceDeleteRequest(_message.Message):
     """Request of Delete."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The write wins over all writes that this session has seen. The node first waits for them, as in a read. Absent: no
         wait.
         """
@@ -360,30 +381,33 @@ class KeyValueServiceDeleteRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        key: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceDeleteRequest = KeyValueServiceDeleteRequest
+Global___KeyValueServiceDeleteRequest: _TypeAlias = KeyValueServiceDeleteRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServiceDeleteResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceDeleteResponse(_message.Message):
     """Response of Delete."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    FOUND_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    found: builtins.bool
+    found: _builtins.bool
     """Whether the node held a value for the key, including a hidden one."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this delete, or of the earlier delete if the key was deleted already. Has no dots if the node
         knows nothing of the key.
         """
@@ -391,339 +415,372 @@ class KeyValueServiceDeleteResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        found: builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        found: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceDeleteResponse = KeyValueServiceDeleteResponse
+Global___KeyValueServiceDeleteResponse: _TypeAlias = KeyValueServiceDeleteResponse  # noqa: Y015
 
-@typing.final
-class KeyValueServiceListRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceListRequest(_message.Message):
     """Request of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    ONLY_HIDDEN_FIELD_NUMBER: builtins.int
-    SEPARATOR_FIELD_NUMBER: builtins.int
-    KEYS_ONLY_FIELD_NUMBER: builtins.int
-    REVERSE_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    ONLY_HIDDEN_FIELD_NUMBER: _builtins.int
+    SEPARATOR_FIELD_NUMBER: _builtins.int
+    KEYS_ONLY_FIELD_NUMBER: _builtins.int
+    REVERSE_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum entries per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB. Only
     an empty `next_page_token` ends the listing.
     """
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, for the same prefix and options. Empty for the first page."""
-    only_hidden: builtins.bool
+    only_hidden: _builtins.bool
     """Whether to list, instead of the visible entries, the node-bound ones that are hidden because their node is dead or
     has left. They reappear if the node returns, unless they are deleted. Default: false.
     """
-    separator: builtins.str
+    separator: _builtins.str
     """Lists one level: the keys that contain this text after the prefix, such as "/", are replaced by their folders. A
     folder is such a key up to and including the first separator. It is one entry of a page, and is listed only if the
     caller may read a key in it. At most 4 KiB. Default: no folders.
     """
-    keys_only: builtins.bool
+    keys_only: _builtins.bool
     """Whether entries have only `key` and `is_folder`. Default: false."""
-    reverse: builtins.bool
+    reverse: _builtins.bool
     """Whether to list in descending order. Default: false."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        only_hidden: builtins.bool = ...,
-        separator: builtins.str = ...,
-        keys_only: builtins.bool = ...,
-        reverse: builtins.bool = ...,
+        prefix: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        only_hidden: _builtins.bool = ...,
+        separator: _builtins.str = ...,
+        keys_only: _builtins.bool = ...,
+        reverse: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["keys_only", b"keys_only", "only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "reverse", b"reverse", "separator", b"separator", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["keys_only", b"keys_only", "only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "reverse", b"reverse", "separator", b"separator", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceListRequest = KeyValueServiceListRequest
+Global___KeyValueServiceListRequest: _TypeAlias = KeyValueServiceListRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServiceListResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceListResponse(_message.Message):
     """Response of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    OPTIONS_APPLIED_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    OPTIONS_APPLIED_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    options_applied: builtins.bool
+    options_applied: _builtins.bool
     """True if the request has `separator`, `keys_only` or `reverse`."""
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Entry]:
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___Entry]:
         """The entries in order of their keys (by Unicode code point), or in descending order with `reverse`."""
 
     def __init__(
         self,
         *,
-        entries: collections.abc.Iterable[global___Entry] | None = ...,
-        next_page_token: builtins.str = ...,
-        options_applied: builtins.bool = ...,
+        entries: _abc.Iterable[Global___Entry] | None = ...,
+        next_page_token: _builtins.str = ...,
+        options_applied: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["entries", b"entries", "next_page_token", b"next_page_token", "options_applied", b"options_applied"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entries", b"entries", "next_page_token", b"next_page_token", "options_applied", b"options_applied"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceListResponse = KeyValueServiceListResponse
+Global___KeyValueServiceListResponse: _TypeAlias = KeyValueServiceListResponse  # noqa: Y015
 
-@typing.final
-class PutManyEntry(google.protobuf.message.Message):
+@_typing.final
+class PutManyEntry(_message.Message):
     """One entry of PutMany."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    NODE_BOUND_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    NODE_BOUND_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    node_bound: builtins.bool
+    node_bound: _builtins.bool
     """Whether the value is bound to this node, as in Put. Default: false."""
-    @property
-    def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def value(self) -> _common_pb2.Value:
         """The value. Required, with one of its kinds set. At most 1 MiB (the node's `max_value_bytes`)."""
 
-    @property
-    def ttl(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def ttl(self) -> _duration_pb2.Duration:
         """The TTL, as in Put. Absent: no expiry."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        ttl: google.protobuf.duration_pb2.Duration | None = ...,
-        node_bound: builtins.bool = ...,
+        key: _builtins.str = ...,
+        value: _common_pb2.Value | None = ...,
+        ttl: _duration_pb2.Duration | None = ...,
+        node_bound: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["ttl", b"ttl", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "node_bound", b"node_bound", "ttl", b"ttl", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["ttl", b"ttl", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "node_bound", b"node_bound", "ttl", b"ttl", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PutManyEntry = PutManyEntry
+Global___PutManyEntry: _TypeAlias = PutManyEntry  # noqa: Y015
 
-@typing.final
-class KeyValueServicePutManyRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServicePutManyRequest(_message.Message):
     """Request of PutMany: one batch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability that the writes must have before the node responds. Read from the first message only. Default: the
     highest that the node offers.
     """
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PutManyEntry]:
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___PutManyEntry]:
         """The entries, written in order. 1 to 10,000, and at most 4 MiB as a message."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """As in Put. Read from the first message only."""
 
     def __init__(
         self,
         *,
-        entries: collections.abc.Iterable[global___PutManyEntry] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        entries: _abc.Iterable[Global___PutManyEntry] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "entries", b"entries", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "entries", b"entries", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServicePutManyRequest = KeyValueServicePutManyRequest
+Global___KeyValueServicePutManyRequest: _TypeAlias = KeyValueServicePutManyRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServicePutManyResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServicePutManyResponse(_message.Message):
     """Response of PutMany, after all batches are written."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    WRITTEN_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    WRITTEN_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    written: builtins.int
+    written: _builtins.int
     """How many entries were written."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of all these writes."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        written: builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        written: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "session", b"session", "written", b"written"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "session", b"session", "written", b"written"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServicePutManyResponse = KeyValueServicePutManyResponse
+Global___KeyValueServicePutManyResponse: _TypeAlias = KeyValueServicePutManyResponse  # noqa: Y015
 
-@typing.final
-class DeleteManyEntry(google.protobuf.message.Message):
+@_typing.final
+class DeleteManyEntry(_message.Message):
     """One entry of DeleteMany."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
+        key: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___DeleteManyEntry = DeleteManyEntry
+Global___DeleteManyEntry: _TypeAlias = DeleteManyEntry  # noqa: Y015
 
-@typing.final
-class KeyValueServiceDeleteManyRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceDeleteManyRequest(_message.Message):
     """Request of DeleteMany."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ENTRIES_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability that the deletes must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def entries(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___DeleteManyEntry]:
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeleteManyEntry]:
         """The entries to delete: 1 to 1,000."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """As in Delete."""
 
     def __init__(
         self,
         *,
-        entries: collections.abc.Iterable[global___DeleteManyEntry] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        entries: _abc.Iterable[Global___DeleteManyEntry] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "entries", b"entries", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "entries", b"entries", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceDeleteManyRequest = KeyValueServiceDeleteManyRequest
+Global___KeyValueServiceDeleteManyRequest: _TypeAlias = KeyValueServiceDeleteManyRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServiceDeleteManyResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceDeleteManyResponse(_message.Message):
     """Response of DeleteMany."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    FOUND_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of all these deletes, and of the earlier deletes of keys that were deleted already."""
 
-    @property
-    def found(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
+    @_builtins.property
+    def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """For each entry in order, whether the node held a value for its key, including a hidden one."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        found: collections.abc.Iterable[builtins.bool] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        found: _abc.Iterable[_builtins.bool] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceDeleteManyResponse = KeyValueServiceDeleteManyResponse
+Global___KeyValueServiceDeleteManyResponse: _TypeAlias = KeyValueServiceDeleteManyResponse  # noqa: Y015
 
-@typing.final
-class Condition(google.protobuf.message.Message):
+@_typing.final
+class Condition(_message.Message):
     """A condition of Apply."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    DOT_FIELD_NUMBER: builtins.int
-    ABSENT_FIELD_NUMBER: builtins.int
-    HOLD_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    DOT_FIELD_NUMBER: _builtins.int
+    ABSENT_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    absent: builtins.bool
+    absent: _builtins.bool
     """The key has no value, so that Get would fail. Must be true."""
-    hold: builtins.int
+    hold: _builtins.int
     """`key` is the name of a lock, whose hold has this token. Otherwise the call fails with ABORTED, reason LOCK_LOST,
     also with `return_conflict`.
     """
-    @property
-    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def dot(self) -> _common_pb2.Dot:
         """The key's value comes from this write: the `dot` of the Entry that the caller has read."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        absent: builtins.bool = ...,
-        hold: builtins.int = ...,
+        key: _builtins.str = ...,
+        dot: _common_pb2.Dot | None = ...,
+        absent: _builtins.bool = ...,
+        hold: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "hold", b"hold"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "hold", b"hold", "key", b"key"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["expected", b"expected"]) -> typing.Literal["dot", "absent", "hold"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "hold", b"hold"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["absent", b"absent", "dot", b"dot", "expected", b"expected", "hold", b"hold", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_expected: _TypeAlias = _typing.Literal["dot", "absent", "hold"]  # noqa: Y015
+    _WhichOneofArgType_expected: _TypeAlias = _typing.Literal["expected", b"expected"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_expected) -> _WhichOneofReturnType_expected | None: ...
 
-global___Condition = Condition
+Global___Condition: _TypeAlias = Condition  # noqa: Y015
 
-@typing.final
-class ApplyPut(google.protobuf.message.Message):
+@_typing.final
+class ApplyPut(_message.Message):
     """One put of Apply."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    VALUE_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    KEEP_EXPIRY_FIELD_NUMBER: builtins.int
-    EXPIRE_TIME_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    KEEP_EXPIRY_FIELD_NUMBER: _builtins.int
+    EXPIRE_TIME_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    keep_expiry: builtins.bool
+    keep_expiry: _builtins.bool
     """Without `ttl`, the new value expires when the key's present value would. The call fails with INVALID_ARGUMENT if that
     value is node-bound, because another node may write the new one.
     """
-    @property
-    def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def value(self) -> _common_pb2.Value:
         """The value. Required, with one of its kinds set. At most 1 MiB (the node's `max_value_bytes`)."""
 
-    @property
-    def ttl(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def ttl(self) -> _duration_pb2.Duration:
         """The TTL, as in Put. Absent: no expiry, unless `keep_expiry` is set."""
 
-    @property
-    def expire_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def expire_time(self) -> _timestamp_pb2.Timestamp:
         """The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`. A
         value whose time has passed expires at once.
         """
@@ -731,51 +788,54 @@ class ApplyPut(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        ttl: google.protobuf.duration_pb2.Duration | None = ...,
-        keep_expiry: builtins.bool = ...,
-        expire_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
+        key: _builtins.str = ...,
+        value: _common_pb2.Value | None = ...,
+        ttl: _duration_pb2.Duration | None = ...,
+        keep_expiry: _builtins.bool = ...,
+        expire_time: _timestamp_pb2.Timestamp | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["expire_time", b"expire_time", "ttl", b"ttl", "value", b"value"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["expire_time", b"expire_time", "keep_expiry", b"keep_expiry", "key", b"key", "ttl", b"ttl", "value", b"value"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "ttl", b"ttl", "value", b"value"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["expire_time", b"expire_time", "keep_expiry", b"keep_expiry", "key", b"key", "ttl", b"ttl", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___ApplyPut = ApplyPut
+Global___ApplyPut: _TypeAlias = ApplyPut  # noqa: Y015
 
-@typing.final
-class KeyValueServiceApplyRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceApplyRequest(_message.Message):
     """Request of Apply. It needs 1 to 100 puts and deletes, each of another key. If there are several, their values may
     have 256 KiB in all.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CONDITIONS_FIELD_NUMBER: builtins.int
-    PUTS_FIELD_NUMBER: builtins.int
-    DELETES_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    RETURN_CONFLICT_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    CONDITIONS_FIELD_NUMBER: _builtins.int
+    PUTS_FIELD_NUMBER: _builtins.int
+    DELETES_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    RETURN_CONFLICT_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """As in Put. DISK means the disk of the deciding member, or that of the connected node if that member has none."""
-    return_conflict: builtins.bool
+    return_conflict: _builtins.bool
     """Whether a failed condition gives a response with `conflict` instead of an error, which saves a Get before the next
     attempt. Default: false.
     """
-    @property
-    def conditions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___Condition]:
+    @_builtins.property
+    def conditions(self) -> _containers.RepeatedCompositeFieldContainer[Global___Condition]:
         """The conditions, which must all hold. At most 100. They may name keys that the call does not change."""
 
-    @property
-    def puts(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___ApplyPut]:
+    @_builtins.property
+    def puts(self) -> _containers.RepeatedCompositeFieldContainer[Global___ApplyPut]:
         """The keys to write."""
 
-    @property
-    def deletes(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def deletes(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The keys to delete. A key without a value is no error."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The conditions see all writes that this session has seen. The node first waits for them, as in a read. Absent: no
         wait.
         """
@@ -783,223 +843,241 @@ class KeyValueServiceApplyRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        conditions: collections.abc.Iterable[global___Condition] | None = ...,
-        puts: collections.abc.Iterable[global___ApplyPut] | None = ...,
-        deletes: collections.abc.Iterable[builtins.str] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        return_conflict: builtins.bool = ...,
+        conditions: _abc.Iterable[Global___Condition] | None = ...,
+        puts: _abc.Iterable[Global___ApplyPut] | None = ...,
+        deletes: _abc.Iterable[_builtins.str] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        return_conflict: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["conditions", b"conditions", "deletes", b"deletes", "durability", b"durability", "puts", b"puts", "return_conflict", b"return_conflict", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conditions", b"conditions", "deletes", b"deletes", "durability", b"durability", "puts", b"puts", "return_conflict", b"return_conflict", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceApplyRequest = KeyValueServiceApplyRequest
+Global___KeyValueServiceApplyRequest: _TypeAlias = KeyValueServiceApplyRequest  # noqa: Y015
 
-@typing.final
-class Conflict(google.protobuf.message.Message):
+@_typing.final
+class Conflict(_message.Message):
     """A condition that does not hold."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    ENTRY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The condition's key."""
-    @property
-    def entry(self) -> global___Entry:
+    @_builtins.property
+    def entry(self) -> Global___Entry:
         """The key's entry at the deciding member. Absent if the key has no value."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        entry: global___Entry | None = ...,
+        key: _builtins.str = ...,
+        entry: Global___Entry | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["entry", b"entry"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["entry", b"entry", "key", b"key"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["entry", b"entry", "key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Conflict = Conflict
+Global___Conflict: _TypeAlias = Conflict  # noqa: Y015
 
-@typing.final
-class KeyValueServiceApplyResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceApplyResponse(_message.Message):
     """Response of Apply."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class DotsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class DotsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        @property
-        def value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot: ...
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        @_builtins.property
+        def value(self) -> _common_pb2.Dot: ...
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
+            key: _builtins.str = ...,
+            value: _common_pb2.Dot | None = ...,
         ) -> None: ...
-        def HasField(self, field_name: typing.Literal["value", b"value"]) -> builtins.bool: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _typing.Literal["value", b"value"]  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    DOTS_FIELD_NUMBER: builtins.int
-    CONFLICT_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    DOTS_FIELD_NUMBER: _builtins.int
+    CONFLICT_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the writes, which is at least the requested one. Unspecified with `conflict`."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of these writes or, with `conflict`, of the last write of that key."""
 
-    @property
-    def dots(self) -> google.protobuf.internal.containers.MessageMap[builtins.str, gossip_grpc.gen.gossip.v1.common_pb2.Dot]:
+    @_builtins.property
+    def dots(self) -> _containers.MessageMap[_builtins.str, _common_pb2.Dot]:
         """The ID of each write, by key, for a later condition. A deleted key that had no value is left out."""
 
-    @property
-    def conflict(self) -> global___Conflict:
+    @_builtins.property
+    def conflict(self) -> Global___Conflict:
         """With `return_conflict`: the first condition that has failed. If it is present, nothing was written."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        dots: collections.abc.Mapping[builtins.str, gossip_grpc.gen.gossip.v1.common_pb2.Dot] | None = ...,
-        conflict: global___Conflict | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        dots: _abc.Mapping[_builtins.str, _common_pb2.Dot] | None = ...,
+        conflict: Global___Conflict | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["conflict", b"conflict", "session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["conflict", b"conflict", "dots", b"dots", "durability", b"durability", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["conflict", b"conflict", "session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["conflict", b"conflict", "dots", b"dots", "durability", b"durability", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceApplyResponse = KeyValueServiceApplyResponse
+Global___KeyValueServiceApplyResponse: _TypeAlias = KeyValueServiceApplyResponse  # noqa: Y015
 
-@typing.final
-class KeyValueServiceWatchRequest(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceWatchRequest(_message.Message):
     """Request of Watch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    REPORT_SYNC_FIELD_NUMBER: builtins.int
-    ALLOW_BATCHES_FIELD_NUMBER: builtins.int
-    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    REPORT_SYNC_FIELD_NUMBER: _builtins.int
+    ALLOW_BATCHES_FIELD_NUMBER: _builtins.int
+    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """The last `resume_token` received for the same prefix. The node then sends only later changes. If it no longer has
     them, or the token is from another node, it sends RESET and a snapshot. Empty for a new watch.
     """
-    report_sync: builtins.bool
+    report_sync: _builtins.bool
     """Whether to send SYNC whenever the node's sync status changes. Default: false."""
-    allow_batches: builtins.bool
+    allow_batches: _builtins.bool
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
-    batch_interval_milliseconds: builtins.int
+    batch_interval_milliseconds: _builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.
     """
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The snapshot reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        resume_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        report_sync: builtins.bool = ...,
-        allow_batches: builtins.bool = ...,
-        batch_interval_milliseconds: builtins.int = ...,
+        prefix: _builtins.str = ...,
+        resume_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        report_sync: _builtins.bool = ...,
+        allow_batches: _builtins.bool = ...,
+        batch_interval_milliseconds: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceWatchRequest = KeyValueServiceWatchRequest
+Global___KeyValueServiceWatchRequest: _TypeAlias = KeyValueServiceWatchRequest  # noqa: Y015
 
-@typing.final
-class KeyValueServiceWatchResponse(google.protobuf.message.Message):
+@_typing.final
+class KeyValueServiceWatchResponse(_message.Message):
     """Response of Watch: one event."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    ENTRY_FIELD_NUMBER: builtins.int
-    OLD_VALUE_FIELD_NUMBER: builtins.int
-    OLD_VALUE_OMITTED_FIELD_NUMBER: builtins.int
-    DOT_FIELD_NUMBER: builtins.int
-    CLOCK_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    OBSERVE_TIME_FIELD_NUMBER: builtins.int
-    BATCH_CONTINUES_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    BATCH_FIELD_NUMBER: builtins.int
-    kind: global___KeyValueEventKind.ValueType
+    KIND_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ENTRY_FIELD_NUMBER: _builtins.int
+    OLD_VALUE_FIELD_NUMBER: _builtins.int
+    OLD_VALUE_OMITTED_FIELD_NUMBER: _builtins.int
+    DOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    OBSERVE_TIME_FIELD_NUMBER: _builtins.int
+    BATCH_CONTINUES_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    kind: Global___KeyValueEventKind.ValueType
     """The kind of event."""
-    key: builtins.str
+    key: _builtins.str
     """The key. Empty in RESET and CURRENT."""
-    old_value_omitted: builtins.bool
+    old_value_omitted: _builtins.bool
     """Whether `old_value` is left out because the message would be larger than 4 MiB."""
-    clock: builtins.int
+    clock: _builtins.int
     """Lamport clock of that write."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """The token that resumes the watch after this event. Empty before CURRENT."""
-    cause: builtins.str
+    cause: _builtins.str
     """In RESET and CURRENT: a human-readable cause."""
-    batch_continues: builtins.bool
+    batch_continues: _builtins.bool
     """Whether the next change in this watch belongs to the same atomic batch. To never see a part of a batch, collect
     changes until one has this unset, and apply them together. Keep the collected changes when resuming, and discard
     them on RESET.
     """
-    @property
-    def entry(self) -> global___Entry:
+    @_builtins.property
+    def entry(self) -> Global___Entry:
         """The entry after the event. Absent if it no longer exists, and in RESET and CURRENT."""
 
-    @property
-    def old_value(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def old_value(self) -> _common_pb2.Value:
         """The value before the event. Absent if there was none, and in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def dot(self) -> _common_pb2.Dot:
         """The write that caused the event. In HIDDEN, SHOWN and EXPIRED: the write that the value comes from. Absent in RESET
         and CURRENT.
         """
 
-    @property
-    def observe_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def observe_time(self) -> _timestamp_pb2.Timestamp:
         """When the node observed the change, by its clock, in whole milliseconds. Absent in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """In CURRENT and SYNC: the node's sync state."""
 
-    @property
-    def batch(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___KeyValueServiceWatchResponse]:
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___KeyValueServiceWatchResponse]:
         """With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields."""
 
     def __init__(
         self,
         *,
-        kind: global___KeyValueEventKind.ValueType = ...,
-        key: builtins.str = ...,
-        entry: global___Entry | None = ...,
-        old_value: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        old_value_omitted: builtins.bool = ...,
-        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        clock: builtins.int = ...,
-        resume_token: builtins.str = ...,
-        cause: builtins.str = ...,
-        observe_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        batch_continues: builtins.bool = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        batch: collections.abc.Iterable[global___KeyValueServiceWatchResponse] | None = ...,
+        kind: Global___KeyValueEventKind.ValueType = ...,
+        key: _builtins.str = ...,
+        entry: Global___Entry | None = ...,
+        old_value: _common_pb2.Value | None = ...,
+        old_value_omitted: _builtins.bool = ...,
+        dot: _common_pb2.Dot | None = ...,
+        clock: _builtins.int = ...,
+        resume_token: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        observe_time: _timestamp_pb2.Timestamp | None = ...,
+        batch_continues: _builtins.bool = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        batch: _abc.Iterable[Global___KeyValueServiceWatchResponse] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["dot", b"dot", "entry", b"entry", "observe_time", b"observe_time", "old_value", b"old_value", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch", "batch_continues", b"batch_continues", "cause", b"cause", "clock", b"clock", "dot", b"dot", "entry", b"entry", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "old_value", b"old_value", "old_value_omitted", b"old_value_omitted", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dot", b"dot", "entry", b"entry", "observe_time", b"observe_time", "old_value", b"old_value", "sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "batch_continues", b"batch_continues", "cause", b"cause", "clock", b"clock", "dot", b"dot", "entry", b"entry", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "old_value", b"old_value", "old_value_omitted", b"old_value_omitted", "resume_token", b"resume_token", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___KeyValueServiceWatchResponse = KeyValueServiceWatchResponse
+Global___KeyValueServiceWatchResponse: _TypeAlias = KeyValueServiceWatchResponse  # noqa: Y015

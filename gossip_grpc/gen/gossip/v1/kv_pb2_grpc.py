@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import kv_pb2 as gossip_dot_v1_dot_kv__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/kv_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/kv_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class KeyValueServiceStub(object):
+class KeyValueServiceStub:
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
     Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
 
@@ -90,7 +90,7 @@ class KeyValueServiceStub(object):
                 _registered_method=True)
 
 
-class KeyValueServiceServicer(object):
+class KeyValueServiceServicer:
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
     Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
 
@@ -253,7 +253,7 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class KeyValueService(object):
+class KeyValueService:
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
     Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
 

@@ -3,19 +3,28 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.kv_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import kv_pb2 as _kv_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class KeyValueServiceStub:
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
@@ -29,43 +38,27 @@ class KeyValueServiceStub:
     other keys before or after the newer value.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Get: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> KeyValueServiceAsyncStub: ...
+    Get: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetRequest, _kv_pb2.KeyValueServiceGetResponse]
     """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
     in the ErrorInfo metadata is the delete's session token, as base64url.
     """
-
-    GetMany: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse,
-    ]
+    GetMany: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetManyRequest, _kv_pb2.KeyValueServiceGetManyResponse]
     """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
-
-    Put: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutResponse,
-    ]
+    Put: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServicePutRequest, _kv_pb2.KeyValueServicePutResponse]
     """Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 
     Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
     change too, use Apply, or counters and sets, which merge.
     """
-
-    Delete: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteResponse,
-    ]
+    Delete: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteRequest, _kv_pb2.KeyValueServiceDeleteResponse]
     """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
     Delete is unconditional.
     """
-
-    List: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListResponse,
-    ]
+    List: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceListRequest, _kv_pb2.KeyValueServiceListResponse]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
     regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. Each page
     is a snapshot, so an atomic batch cannot change it halfway.
@@ -73,28 +66,16 @@ class KeyValueServiceStub:
     A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
     UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
     """
-
-    PutMany: grpc.StreamUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse,
-    ]
+    PutMany: _grpc.StreamUnaryMultiCallable[_kv_pb2.KeyValueServicePutManyRequest, _kv_pb2.KeyValueServicePutManyResponse]
     """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
     rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
     batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
     """
-
-    DeleteMany: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
-    ]
+    DeleteMany: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteManyRequest, _kv_pb2.KeyValueServiceDeleteManyResponse]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
     anything is deleted. Up to 100 keys are an atomic batch.
     """
-
-    Apply: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse,
-    ]
+    Apply: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceApplyRequest, _kv_pb2.KeyValueServiceApplyResponse]
     """Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
     gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
     metadata.
@@ -107,11 +88,7 @@ class KeyValueServiceStub:
     conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
     MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
     """
-
-    Watch: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchResponse,
-    ]
+    Watch: _grpc.UnaryStreamMultiCallable[_kv_pb2.KeyValueServiceWatchRequest, _kv_pb2.KeyValueServiceWatchResponse]
     """Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
     which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
     instead of a snapshot, or else RESET and a snapshot.
@@ -124,7 +101,8 @@ class KeyValueServiceStub:
     that has reached `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
 
-class KeyValueServiceAsyncStub:
+@_typing.type_check_only
+class KeyValueServiceAsyncStub(KeyValueServiceStub):
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
     Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
 
@@ -136,42 +114,24 @@ class KeyValueServiceAsyncStub:
     other keys before or after the newer value.
     """
 
-    Get: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Get: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetRequest, _kv_pb2.KeyValueServiceGetResponse]  # type: ignore[assignment]
     """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
     in the ErrorInfo metadata is the delete's session token, as base64url.
     """
-
-    GetMany: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse,
-    ]
+    GetMany: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetManyRequest, _kv_pb2.KeyValueServiceGetManyResponse]  # type: ignore[assignment]
     """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
-
-    Put: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutResponse,
-    ]
+    Put: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServicePutRequest, _kv_pb2.KeyValueServicePutResponse]  # type: ignore[assignment]
     """Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 
     Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
     change too, use Apply, or counters and sets, which merge.
     """
-
-    Delete: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteResponse,
-    ]
+    Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteRequest, _kv_pb2.KeyValueServiceDeleteResponse]  # type: ignore[assignment]
     """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
     Delete is unconditional.
     """
-
-    List: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListResponse,
-    ]
+    List: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceListRequest, _kv_pb2.KeyValueServiceListResponse]  # type: ignore[assignment]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
     regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. Each page
     is a snapshot, so an atomic batch cannot change it halfway.
@@ -179,28 +139,16 @@ class KeyValueServiceAsyncStub:
     A page token is valid on any node. A node that lacks writes that the node of the first page had responds with
     UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
     """
-
-    PutMany: grpc.aio.StreamUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse,
-    ]
+    PutMany: _aio.StreamUnaryMultiCallable[_kv_pb2.KeyValueServicePutManyRequest, _kv_pb2.KeyValueServicePutManyResponse]  # type: ignore[assignment]
     """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
     rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
     batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
     """
-
-    DeleteMany: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse,
-    ]
+    DeleteMany: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteManyRequest, _kv_pb2.KeyValueServiceDeleteManyResponse]  # type: ignore[assignment]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
     anything is deleted. Up to 100 keys are an atomic batch.
     """
-
-    Apply: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse,
-    ]
+    Apply: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceApplyRequest, _kv_pb2.KeyValueServiceApplyResponse]  # type: ignore[assignment]
     """Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
     gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
     metadata.
@@ -213,11 +161,7 @@ class KeyValueServiceAsyncStub:
     conditions, or put an ID into the value, by which you can recognize your change. After UNAVAILABLE with the reason
     MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
     """
-
-    Watch: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchResponse,
-    ]
+    Watch: _aio.UnaryStreamMultiCallable[_kv_pb2.KeyValueServiceWatchRequest, _kv_pb2.KeyValueServiceWatchResponse]  # type: ignore[assignment]
     """Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
     which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
     instead of a snapshot, or else RESET and a snapshot.
@@ -230,7 +174,7 @@ class KeyValueServiceAsyncStub:
     that has reached `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
 
-class KeyValueServiceServicer(metaclass=abc.ABCMeta):
+class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
     """A replicated key-value store of last-writer-wins registers. If several nodes write a key, the write with the greatest
     Lamport clock wins on all nodes: by default the later write, to within the skew of the nodes' wall clocks.
 
@@ -242,52 +186,52 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
     other keys before or after the newer value.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Get(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetRequest,
+        request: _kv_pb2.KeyValueServiceGetRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServiceGetResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceGetResponse]]:
         """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
         in the ErrorInfo metadata is the delete's session token, as base64url.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetMany(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyRequest,
+        request: _kv_pb2.KeyValueServiceGetManyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceGetManyResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServiceGetManyResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceGetManyResponse]]:
         """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Put(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutRequest,
+        request: _kv_pb2.KeyValueServicePutRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServicePutResponse, _abc.Awaitable[_kv_pb2.KeyValueServicePutResponse]]:
         """Writes one key. UNAVAILABLE (reason NOT_READY) until the node has synced once with its cluster.
 
         Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
         change too, use Apply, or counters and sets, which merge.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Delete(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteRequest,
+        request: _kv_pb2.KeyValueServiceDeleteRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServiceDeleteResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceDeleteResponse]]:
         """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
         Delete is unconditional.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def List(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListRequest,
+        request: _kv_pb2.KeyValueServiceListRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceListResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServiceListResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceListResponse]]:
         """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
         regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. Each page
         is a snapshot, so an atomic batch cannot change it halfway.
@@ -296,33 +240,33 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def PutMany(
         self,
-        request_iterator: _MaybeAsyncIterator[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyRequest],
+        request_iterator: _MaybeAsyncIterator[_kv_pb2.KeyValueServicePutManyRequest],
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServicePutManyResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServicePutManyResponse, _abc.Awaitable[_kv_pb2.KeyValueServicePutManyResponse]]:
         """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
         rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
         batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def DeleteMany(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyRequest,
+        request: _kv_pb2.KeyValueServiceDeleteManyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceDeleteManyResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServiceDeleteManyResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceDeleteManyResponse]]:
         """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
         anything is deleted. Up to 100 keys are an atomic batch.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Apply(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyRequest,
+        request: _kv_pb2.KeyValueServiceApplyRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceApplyResponse]]:
+    ) -> _typing.Union[_kv_pb2.KeyValueServiceApplyResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceApplyResponse]]:
         """Checks conditions, and then applies puts and deletes together, or nothing (compare-and-set). A failed condition
         gives ABORTED, reason CONDITION_FAILED, with `key` and the `session` of that key's last write in the ErrorInfo
         metadata.
@@ -336,12 +280,12 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         MEMBER_UNREACHABLE or NO_MAJORITY, nothing was changed.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Watch(
         self,
-        request: gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchRequest,
+        request: _kv_pb2.KeyValueServiceWatchRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.kv_pb2.KeyValueServiceWatchResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_kv_pb2.KeyValueServiceWatchResponse], _abc.AsyncIterator[_kv_pb2.KeyValueServiceWatchResponse]]:
         """Streams a snapshot of a key prefix, then CURRENT, then every change on this node. Changes come in the order in
         which this node applied them, without loss or duplicates. With a resume token, the stream has the missed changes
         instead of a snapshot, or else RESET and a snapshot.
@@ -354,4 +298,4 @@ class KeyValueServiceServicer(metaclass=abc.ABCMeta):
         that has reached `max_watchers` rejects the call with reason WATCH_LIMIT.
         """
 
-def add_KeyValueServiceServicer_to_server(servicer: KeyValueServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_KeyValueServiceServicer_to_server(servicer: KeyValueServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import lock_pb2 as gossip_dot_v1_dot_lock__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/lock_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/lock_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class LockServiceStub(object):
+class LockServiceStub:
     """Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
     KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions and for
     `conditional_prefixes`, but a lock and a key of one name are unrelated.
@@ -63,7 +63,7 @@ class LockServiceStub(object):
                 _registered_method=True)
 
 
-class LockServiceServicer(object):
+class LockServiceServicer:
     """Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
     KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions and for
     `conditional_prefixes`, but a lock and a key of one name are unrelated.
@@ -135,7 +135,7 @@ def add_LockServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class LockService(object):
+class LockService:
     """Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
     KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions and for
     `conditional_prefixes`, but a lock and a key of one name are unrelated.

@@ -3,19 +3,28 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.lock_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import lock_pb2 as _lock_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class LockServiceStub:
     """Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
@@ -27,37 +36,26 @@ class LockServiceStub:
     give the token to whatever the lock protects, for example as a condition of Apply.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Lock: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceLockRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceLockResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> LockServiceAsyncStub: ...
+    Lock: _grpc.UnaryUnaryMultiCallable[_lock_pb2.LockServiceLockRequest, _lock_pb2.LockServiceLockResponse]
     """Acquires a lock, or with `token` renews a hold. It never waits: if another holder has the lock, it gives ABORTED,
     reason LOCK_HELD, with that hold's `token` in the ErrorInfo metadata. Wait for its end with GetLock. A renewal never
     acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Repeat the call after any other error.
     """
-
-    Unlock: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse,
-    ]
+    Unlock: _grpc.UnaryUnaryMultiCallable[_lock_pb2.LockServiceUnlockRequest, _lock_pb2.LockServiceUnlockResponse]
     """Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
     give up on a Lock that got no response, because that may have been granted.
     """
-
-    GetLock: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockResponse,
-    ]
+    GetLock: _grpc.UnaryUnaryMultiCallable[_lock_pb2.LockServiceGetLockRequest, _lock_pb2.LockServiceGetLockResponse]
     """Returns the hold that the connected node knows, which may be stale. It can wait for a change."""
-
-    ListLocks: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceListLocksRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceListLocksResponse,
-    ]
+    ListLocks: _grpc.UnaryUnaryMultiCallable[_lock_pb2.LockServiceListLocksRequest, _lock_pb2.LockServiceListLocksResponse]
     """Lists the holds that the connected node knows, in the order of their names, a page at a time."""
 
-class LockServiceAsyncStub:
+@_typing.type_check_only
+class LockServiceAsyncStub(LockServiceStub):
     """Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
     KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions and for
     `conditional_prefixes`, but a lock and a key of one name are unrelated.
@@ -67,36 +65,22 @@ class LockServiceAsyncStub:
     give the token to whatever the lock protects, for example as a condition of Apply.
     """
 
-    Lock: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceLockRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceLockResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Lock: _aio.UnaryUnaryMultiCallable[_lock_pb2.LockServiceLockRequest, _lock_pb2.LockServiceLockResponse]  # type: ignore[assignment]
     """Acquires a lock, or with `token` renews a hold. It never waits: if another holder has the lock, it gives ABORTED,
     reason LOCK_HELD, with that hold's `token` in the ErrorInfo metadata. Wait for its end with GetLock. A renewal never
     acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Repeat the call after any other error.
     """
-
-    Unlock: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse,
-    ]
+    Unlock: _aio.UnaryUnaryMultiCallable[_lock_pb2.LockServiceUnlockRequest, _lock_pb2.LockServiceUnlockResponse]  # type: ignore[assignment]
     """Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
     give up on a Lock that got no response, because that may have been granted.
     """
-
-    GetLock: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockResponse,
-    ]
+    GetLock: _aio.UnaryUnaryMultiCallable[_lock_pb2.LockServiceGetLockRequest, _lock_pb2.LockServiceGetLockResponse]  # type: ignore[assignment]
     """Returns the hold that the connected node knows, which may be stale. It can wait for a change."""
-
-    ListLocks: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceListLocksRequest,
-        gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceListLocksResponse,
-    ]
+    ListLocks: _aio.UnaryUnaryMultiCallable[_lock_pb2.LockServiceListLocksRequest, _lock_pb2.LockServiceListLocksResponse]  # type: ignore[assignment]
     """Lists the holds that the connected node knows, in the order of their names, a page at a time."""
 
-class LockServiceServicer(metaclass=abc.ABCMeta):
+class LockServiceServicer(metaclass=_abc_1.ABCMeta):
     """Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
     KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions and for
     `conditional_prefixes`, but a lock and a key of one name are unrelated.
@@ -106,41 +90,41 @@ class LockServiceServicer(metaclass=abc.ABCMeta):
     give the token to whatever the lock protects, for example as a condition of Apply.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Lock(
         self,
-        request: gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceLockRequest,
+        request: _lock_pb2.LockServiceLockRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceLockResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceLockResponse]]:
+    ) -> _typing.Union[_lock_pb2.LockServiceLockResponse, _abc.Awaitable[_lock_pb2.LockServiceLockResponse]]:
         """Acquires a lock, or with `token` renews a hold. It never waits: if another holder has the lock, it gives ABORTED,
         reason LOCK_HELD, with that hold's `token` in the ErrorInfo metadata. Wait for its end with GetLock. A renewal never
         acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Repeat the call after any other error.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Unlock(
         self,
-        request: gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockRequest,
+        request: _lock_pb2.LockServiceUnlockRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceUnlockResponse]]:
+    ) -> _typing.Union[_lock_pb2.LockServiceUnlockResponse, _abc.Awaitable[_lock_pb2.LockServiceUnlockResponse]]:
         """Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
         give up on a Lock that got no response, because that may have been granted.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def GetLock(
         self,
-        request: gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockRequest,
+        request: _lock_pb2.LockServiceGetLockRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceGetLockResponse]]:
+    ) -> _typing.Union[_lock_pb2.LockServiceGetLockResponse, _abc.Awaitable[_lock_pb2.LockServiceGetLockResponse]]:
         """Returns the hold that the connected node knows, which may be stale. It can wait for a change."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def ListLocks(
         self,
-        request: gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceListLocksRequest,
+        request: _lock_pb2.LockServiceListLocksRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceListLocksResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.lock_pb2.LockServiceListLocksResponse]]:
+    ) -> _typing.Union[_lock_pb2.LockServiceListLocksResponse, _abc.Awaitable[_lock_pb2.LockServiceListLocksResponse]]:
         """Lists the holds that the connected node knows, in the order of their names, a page at a time."""
 
-def add_LockServiceServicer_to_server(servicer: LockServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_LockServiceServicer_to_server(servicer: LockServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

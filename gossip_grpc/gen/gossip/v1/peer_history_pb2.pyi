@@ -3,105 +3,117 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import gossip_grpc.gen.gossip.v1.history_pb2
-import gossip_grpc.gen.gossip.v1.peer_pb2
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from gossip_grpc.gen.gossip.v1 import history_pb2 as _history_pb2
+from gossip_grpc.gen.gossip.v1 import peer_pb2 as _peer_pb2
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class PeerHistoryServiceReadRequest(google.protobuf.message.Message):
+DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class PeerHistoryServiceReadRequest(_message.Message):
     """Request of Read."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SENDER_FIELD_NUMBER: builtins.int
-    TARGET_NODE_ID_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    ONLY_DISPLACED_FIELD_NUMBER: builtins.int
-    WITH_VALUES_FIELD_NUMBER: builtins.int
-    SINCE_SECONDS_FIELD_NUMBER: builtins.int
-    AFTER_KEY_FIELD_NUMBER: builtins.int
-    AFTER_RANK_FIELD_NUMBER: builtins.int
-    LIMIT_FIELD_NUMBER: builtins.int
-    LISTS_CHANGES_FIELD_NUMBER: builtins.int
-    target_node_id: builtins.str
+    SENDER_FIELD_NUMBER: _builtins.int
+    TARGET_NODE_ID_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ONLY_DISPLACED_FIELD_NUMBER: _builtins.int
+    WITH_VALUES_FIELD_NUMBER: _builtins.int
+    SINCE_SECONDS_FIELD_NUMBER: _builtins.int
+    AFTER_KEY_FIELD_NUMBER: _builtins.int
+    AFTER_RANK_FIELD_NUMBER: _builtins.int
+    LIMIT_FIELD_NUMBER: _builtins.int
+    LISTS_CHANGES_FIELD_NUMBER: _builtins.int
+    target_node_id: _builtins.str
     """The member that is meant. Any other rejects the call."""
-    key: builtins.str
+    key: _builtins.str
     """The key whose versions to list or, with `only_displaced` or `lists_changes`, a prefix."""
-    only_displaced: builtins.bool
+    only_displaced: _builtins.bool
     """Whether to list the receiver's displaced writes."""
-    with_values: builtins.bool
+    with_values: _builtins.bool
     """Whether to include the values."""
-    since_seconds: builtins.float
+    since_seconds: _builtins.float
     """Only versions that ended at or after this Unix time, in seconds."""
-    after_key: builtins.str
+    after_key: _builtins.str
     """The key of the previous page's last version. Empty for the first page."""
-    after_rank: builtins.bytes
+    after_rank: _builtins.bytes
     """That version's position among the versions of its key."""
-    limit: builtins.int
+    limit: _builtins.int
     """The most versions to return: 1 to 10,000."""
-    lists_changes: builtins.bool
+    lists_changes: _builtins.bool
     """Whether to list all changes under the prefix."""
-    @property
-    def sender(self) -> gossip_grpc.gen.gossip.v1.peer_pb2.Sender:
+    @_builtins.property
+    def sender(self) -> _peer_pb2.Sender:
         """The calling node."""
 
     def __init__(
         self,
         *,
-        sender: gossip_grpc.gen.gossip.v1.peer_pb2.Sender | None = ...,
-        target_node_id: builtins.str = ...,
-        key: builtins.str = ...,
-        only_displaced: builtins.bool = ...,
-        with_values: builtins.bool = ...,
-        since_seconds: builtins.float = ...,
-        after_key: builtins.str = ...,
-        after_rank: builtins.bytes = ...,
-        limit: builtins.int = ...,
-        lists_changes: builtins.bool = ...,
+        sender: _peer_pb2.Sender | None = ...,
+        target_node_id: _builtins.str = ...,
+        key: _builtins.str = ...,
+        only_displaced: _builtins.bool = ...,
+        with_values: _builtins.bool = ...,
+        since_seconds: _builtins.float = ...,
+        after_key: _builtins.str = ...,
+        after_rank: _builtins.bytes = ...,
+        limit: _builtins.int = ...,
+        lists_changes: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["sender", b"sender"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["after_key", b"after_key", "after_rank", b"after_rank", "key", b"key", "limit", b"limit", "lists_changes", b"lists_changes", "only_displaced", b"only_displaced", "sender", b"sender", "since_seconds", b"since_seconds", "target_node_id", b"target_node_id", "with_values", b"with_values"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sender", b"sender"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["after_key", b"after_key", "after_rank", b"after_rank", "key", b"key", "limit", b"limit", "lists_changes", b"lists_changes", "only_displaced", b"only_displaced", "sender", b"sender", "since_seconds", b"since_seconds", "target_node_id", b"target_node_id", "with_values", b"with_values"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PeerHistoryServiceReadRequest = PeerHistoryServiceReadRequest
+Global___PeerHistoryServiceReadRequest: _TypeAlias = PeerHistoryServiceReadRequest  # noqa: Y015
 
-@typing.final
-class PeerHistoryServiceReadResponse(google.protobuf.message.Message):
+@_typing.final
+class PeerHistoryServiceReadResponse(_message.Message):
     """Response of Read."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    VERSIONS_FIELD_NUMBER: builtins.int
-    SOURCE_FIELD_NUMBER: builtins.int
-    HAS_MORE_FIELD_NUMBER: builtins.int
-    LISTS_CHANGES_FIELD_NUMBER: builtins.int
-    has_more: builtins.bool
+    VERSIONS_FIELD_NUMBER: _builtins.int
+    SOURCE_FIELD_NUMBER: _builtins.int
+    HAS_MORE_FIELD_NUMBER: _builtins.int
+    LISTS_CHANGES_FIELD_NUMBER: _builtins.int
+    has_more: _builtins.bool
     """Whether more versions follow."""
-    lists_changes: builtins.bool
+    lists_changes: _builtins.bool
     """Repeats the request's field."""
-    @property
-    def versions(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.history_pb2.Version]:
+    @_builtins.property
+    def versions(self) -> _containers.RepeatedCompositeFieldContainer[_history_pb2.Version]:
         """The versions in key order, and newest first for each key."""
 
-    @property
-    def source(self) -> gossip_grpc.gen.gossip.v1.history_pb2.HistorySource:
+    @_builtins.property
+    def source(self) -> _history_pb2.HistorySource:
         """The state of the receiver's journal."""
 
     def __init__(
         self,
         *,
-        versions: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.history_pb2.Version] | None = ...,
-        source: gossip_grpc.gen.gossip.v1.history_pb2.HistorySource | None = ...,
-        has_more: builtins.bool = ...,
-        lists_changes: builtins.bool = ...,
+        versions: _abc.Iterable[_history_pb2.Version] | None = ...,
+        source: _history_pb2.HistorySource | None = ...,
+        has_more: _builtins.bool = ...,
+        lists_changes: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["source", b"source"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["has_more", b"has_more", "lists_changes", b"lists_changes", "source", b"source", "versions", b"versions"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["source", b"source"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["has_more", b"has_more", "lists_changes", b"lists_changes", "source", b"source", "versions", b"versions"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PeerHistoryServiceReadResponse = PeerHistoryServiceReadResponse
+Global___PeerHistoryServiceReadResponse: _TypeAlias = PeerHistoryServiceReadResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import peer_history_pb2 as gossip_dot_v1_dot_peer__history__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/peer_history_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/peer_history_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PeerHistoryServiceStub(object):
+class PeerHistoryServiceStub:
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
     on the peer port, is not for clients, and may change in any release.
     """
@@ -43,7 +43,7 @@ class PeerHistoryServiceStub(object):
                 _registered_method=True)
 
 
-class PeerHistoryServiceServicer(object):
+class PeerHistoryServiceServicer:
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
     on the peer port, is not for clients, and may change in any release.
     """
@@ -71,7 +71,7 @@ def add_PeerHistoryServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PeerHistoryService(object):
+class PeerHistoryService:
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
     on the peer port, is not for clients, and may change in any release.
     """

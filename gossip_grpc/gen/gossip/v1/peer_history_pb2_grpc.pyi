@@ -3,54 +3,62 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.peer_history_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import peer_history_pb2 as _peer_history_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class PeerHistoryServiceStub:
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
     on the peer port, is not for clients, and may change in any release.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Read: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadRequest,
-        gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PeerHistoryServiceAsyncStub: ...
+    Read: _grpc.UnaryUnaryMultiCallable[_peer_history_pb2.PeerHistoryServiceReadRequest, _peer_history_pb2.PeerHistoryServiceReadResponse]
     """Reads one page of the receiver's journal."""
 
-class PeerHistoryServiceAsyncStub:
+@_typing.type_check_only
+class PeerHistoryServiceAsyncStub(PeerHistoryServiceStub):
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
     on the peer port, is not for clients, and may change in any release.
     """
 
-    Read: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadRequest,
-        gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Read: _aio.UnaryUnaryMultiCallable[_peer_history_pb2.PeerHistoryServiceReadRequest, _peer_history_pb2.PeerHistoryServiceReadResponse]  # type: ignore[assignment]
     """Reads one page of the receiver's journal."""
 
-class PeerHistoryServiceServicer(metaclass=abc.ABCMeta):
+class PeerHistoryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Lets a node read a member's journal on behalf of a client that it has authorized. Like PeerService, this service is
     on the peer port, is not for clients, and may change in any release.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Read(
         self,
-        request: gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadRequest,
+        request: _peer_history_pb2.PeerHistoryServiceReadRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.peer_history_pb2.PeerHistoryServiceReadResponse]]:
+    ) -> _typing.Union[_peer_history_pb2.PeerHistoryServiceReadResponse, _abc.Awaitable[_peer_history_pb2.PeerHistoryServiceReadResponse]]:
         """Reads one page of the receiver's journal."""
 
-def add_PeerHistoryServiceServicer_to_server(servicer: PeerHistoryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PeerHistoryServiceServicer_to_server(servicer: PeerHistoryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,123 +3,145 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.internal.containers
-import google.protobuf.message
-import typing
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+import builtins as _builtins
+import sys
+import typing as _typing
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
+else:
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-@typing.final
-class PipelineServiceCallRequest(google.protobuf.message.Message):
+DESCRIPTOR: _descriptor.FileDescriptor
+
+@_typing.final
+class PipelineServiceCallRequest(_message.Message):
     """Request of Call: a batch of queued calls, at most 8 MiB. For backpressure, the node stops reading while 1,000 calls
     are in flight.
     """
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    CALLS_FIELD_NUMBER: builtins.int
-    CANCELLED_IDS_FIELD_NUMBER: builtins.int
-    @property
-    def calls(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PipelinedCall]:
+    CALLS_FIELD_NUMBER: _builtins.int
+    CANCELLED_IDS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def calls(self) -> _containers.RepeatedCompositeFieldContainer[Global___PipelinedCall]:
         """The calls. The node runs them concurrently, so their responses may come in any order."""
 
-    @property
-    def cancelled_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.int]:
+    @_builtins.property
+    def cancelled_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
         """The `id`s of cancelled calls. They get no response, but a write may have been applied."""
 
     def __init__(
         self,
         *,
-        calls: collections.abc.Iterable[global___PipelinedCall] | None = ...,
-        cancelled_ids: collections.abc.Iterable[builtins.int] | None = ...,
+        calls: _abc.Iterable[Global___PipelinedCall] | None = ...,
+        cancelled_ids: _abc.Iterable[_builtins.int] | None = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["calls", b"calls", "cancelled_ids", b"cancelled_ids"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["calls", b"calls", "cancelled_ids", b"cancelled_ids"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PipelineServiceCallRequest = PipelineServiceCallRequest
+Global___PipelineServiceCallRequest: _TypeAlias = PipelineServiceCallRequest  # noqa: Y015
 
-@typing.final
-class PipelinedCall(google.protobuf.message.Message):
+@_typing.final
+class PipelinedCall(_message.Message):
     """One call."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    METHOD_FIELD_NUMBER: builtins.int
-    REQUEST_FIELD_NUMBER: builtins.int
-    TIMEOUT_MS_FIELD_NUMBER: builtins.int
-    id: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    REQUEST_FIELD_NUMBER: _builtins.int
+    TIMEOUT_MS_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
     """Identifies the call in this stream. Must be unique among the calls in flight."""
-    method: builtins.str
+    method: _builtins.str
     """Full name of the method, such as `/gossip.v1.KeyValueService/Put`."""
-    request: builtins.bytes
+    request: _builtins.bytes
     """The encoded request."""
-    timeout_ms: builtins.int
+    timeout_ms: _builtins.int
     """Milliseconds until the deadline, after which the node abandons the call without a response. 0: no deadline."""
     def __init__(
         self,
         *,
-        id: builtins.int = ...,
-        method: builtins.str = ...,
-        request: builtins.bytes = ...,
-        timeout_ms: builtins.int = ...,
+        id: _builtins.int = ...,
+        method: _builtins.str = ...,
+        request: _builtins.bytes = ...,
+        timeout_ms: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "method", b"method", "request", b"request", "timeout_ms", b"timeout_ms"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "method", b"method", "request", b"request", "timeout_ms", b"timeout_ms"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PipelinedCall = PipelinedCall
+Global___PipelinedCall: _TypeAlias = PipelinedCall  # noqa: Y015
 
-@typing.final
-class PipelineServiceCallResponse(google.protobuf.message.Message):
+@_typing.final
+class PipelineServiceCallResponse(_message.Message):
     """Response of Call."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ANSWERS_FIELD_NUMBER: builtins.int
-    CLOSING_FIELD_NUMBER: builtins.int
-    closing: builtins.bool
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    CLOSING_FIELD_NUMBER: _builtins.int
+    closing: _builtins.bool
     """Whether the node asks the client to close this stream, because the node is stopping or because proxies would abort
     a longer or larger stream.
     """
-    @property
-    def answers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___PipelinedAnswer]:
+    @_builtins.property
+    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___PipelinedAnswer]:
         """The responses that are ready, one for each call."""
 
     def __init__(
         self,
         *,
-        answers: collections.abc.Iterable[global___PipelinedAnswer] | None = ...,
-        closing: builtins.bool = ...,
+        answers: _abc.Iterable[Global___PipelinedAnswer] | None = ...,
+        closing: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "closing", b"closing"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "closing", b"closing"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___PipelineServiceCallResponse = PipelineServiceCallResponse
+Global___PipelineServiceCallResponse: _TypeAlias = PipelineServiceCallResponse  # noqa: Y015
 
-@typing.final
-class PipelinedAnswer(google.protobuf.message.Message):
+@_typing.final
+class PipelinedAnswer(_message.Message):
     """The response to one call."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    RESPONSE_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    id: builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    RESPONSE_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    id: _builtins.int
     """The `id` of the call."""
-    response: builtins.bytes
+    response: _builtins.bytes
     """The encoded response."""
-    status: builtins.bytes
+    status: _builtins.bytes
     """The error: an encoded google.rpc.Status, as in the trailer `grpc-status-details-bin` of a unary call."""
     def __init__(
         self,
         *,
-        id: builtins.int = ...,
-        response: builtins.bytes = ...,
-        status: builtins.bytes = ...,
+        id: _builtins.int = ...,
+        response: _builtins.bytes = ...,
+        status: _builtins.bytes = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["outcome", b"outcome", "response", b"response", "status", b"status"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["id", b"id", "outcome", b"outcome", "response", b"response", "status", b"status"]) -> None: ...
-    def WhichOneof(self, oneof_group: typing.Literal["outcome", b"outcome"]) -> typing.Literal["response", "status"] | None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["outcome", b"outcome", "response", b"response", "status", b"status"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "outcome", b"outcome", "response", b"response", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType_outcome: _TypeAlias = _typing.Literal["response", "status"]  # noqa: Y015
+    _WhichOneofArgType_outcome: _TypeAlias = _typing.Literal["outcome", b"outcome"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType_outcome) -> _WhichOneofReturnType_outcome | None: ...
 
-global___PipelinedAnswer = PipelinedAnswer
+Global___PipelinedAnswer: _TypeAlias = PipelinedAnswer  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2 as gossip_dot_v1_dot_pipeline__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/pipeline_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/pipeline_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class PipelineServiceStub(object):
+class PipelineServiceStub:
     """Pipelining: many calls on one stream, for clients with concurrent calls. A unary gRPC call costs far more CPU than
     the write that it carries. So the client batches its queued calls into one message, and the node batches the
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
@@ -47,7 +47,7 @@ class PipelineServiceStub(object):
                 _registered_method=True)
 
 
-class PipelineServiceServicer(object):
+class PipelineServiceServicer:
     """Pipelining: many calls on one stream, for clients with concurrent calls. A unary gRPC call costs far more CPU than
     the write that it carries. So the client batches its queued calls into one message, and the node batches the
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
@@ -84,7 +84,7 @@ def add_PipelineServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class PipelineService(object):
+class PipelineService:
     """Pipelining: many calls on one stream, for clients with concurrent calls. A unary gRPC call costs far more CPU than
     the write that it carries. So the client batches its queued calls into one message, and the node batches the
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary

@@ -3,19 +3,28 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.pipeline_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import pipeline_pb2 as _pipeline_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class PipelineServiceStub:
     """Pipelining: many calls on one stream, for clients with concurrent calls. A unary gRPC call costs far more CPU than
@@ -26,11 +35,11 @@ class PipelineServiceStub:
     This service is optional for clients.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Call: grpc.StreamStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallRequest,
-        gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> PipelineServiceAsyncStub: ...
+    Call: _grpc.StreamStreamMultiCallable[_pipeline_pb2.PipelineServiceCallRequest, _pipeline_pb2.PipelineServiceCallResponse]
     """Carries unary calls of the other services. Each call needs its own permission.
 
     The node immediately sends an empty response, which proves that responses get through while the stream is open.
@@ -39,7 +48,8 @@ class PipelineServiceStub:
     unknown.
     """
 
-class PipelineServiceAsyncStub:
+@_typing.type_check_only
+class PipelineServiceAsyncStub(PipelineServiceStub):
     """Pipelining: many calls on one stream, for clients with concurrent calls. A unary gRPC call costs far more CPU than
     the write that it carries. So the client batches its queued calls into one message, and the node batches the
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
@@ -48,10 +58,8 @@ class PipelineServiceAsyncStub:
     This service is optional for clients.
     """
 
-    Call: grpc.aio.StreamStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallRequest,
-        gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Call: _aio.StreamStreamMultiCallable[_pipeline_pb2.PipelineServiceCallRequest, _pipeline_pb2.PipelineServiceCallResponse]  # type: ignore[assignment]
     """Carries unary calls of the other services. Each call needs its own permission.
 
     The node immediately sends an empty response, which proves that responses get through while the stream is open.
@@ -60,7 +68,7 @@ class PipelineServiceAsyncStub:
     unknown.
     """
 
-class PipelineServiceServicer(metaclass=abc.ABCMeta):
+class PipelineServiceServicer(metaclass=_abc_1.ABCMeta):
     """Pipelining: many calls on one stream, for clients with concurrent calls. A unary gRPC call costs far more CPU than
     the write that it carries. So the client batches its queued calls into one message, and the node batches the
     responses as they become ready. Requests, responses, errors, deadlines and durability are the same as for unary
@@ -69,12 +77,12 @@ class PipelineServiceServicer(metaclass=abc.ABCMeta):
     This service is optional for clients.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Call(
         self,
-        request_iterator: _MaybeAsyncIterator[gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallRequest],
+        request_iterator: _MaybeAsyncIterator[_pipeline_pb2.PipelineServiceCallRequest],
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.pipeline_pb2.PipelineServiceCallResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_pipeline_pb2.PipelineServiceCallResponse], _abc.AsyncIterator[_pipeline_pb2.PipelineServiceCallResponse]]:
         """Carries unary calls of the other services. Each call needs its own permission.
 
         The node immediately sends an empty response, which proves that responses get through while the stream is open.
@@ -83,4 +91,4 @@ class PipelineServiceServicer(metaclass=abc.ABCMeta):
         unknown.
         """
 
-def add_PipelineServiceServicer_to_server(servicer: PipelineServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_PipelineServiceServicer_to_server(servicer: PipelineServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,30 +3,30 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _AnswerStatus:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _AnswerStatusEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_AnswerStatus.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _AnswerStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_AnswerStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     ANSWER_STATUS_UNSPECIFIED: _AnswerStatus.ValueType  # 0
     """Never sent."""
     ANSWER_STATUS_OK: _AnswerStatus.ValueType  # 1
@@ -63,290 +63,320 @@ ANSWER_STATUS_TIMED_OUT: AnswerStatus.ValueType  # 6
 """No answer has arrived before the deadline. The handler may have run."""
 ANSWER_STATUS_UNSUPPORTED: AnswerStatus.ValueType  # 7
 """The member does not implement queries."""
-global___AnswerStatus = AnswerStatus
+Global___AnswerStatus: _TypeAlias = AnswerStatus  # noqa: Y015
 
-@typing.final
-class QueryAnswer(google.protobuf.message.Message):
+@_typing.final
+class QueryAnswer(_message.Message):
     """One member's answer."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_ID_FIELD_NUMBER: builtins.int
-    STATUS_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    node_id: builtins.str
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
     """The member."""
-    status: global___AnswerStatus.ValueType
+    status: Global___AnswerStatus.ValueType
     """The outcome."""
-    error: builtins.str
+    error: _builtins.str
     """A readable cause, at most 1,000 characters. Empty with OK."""
-    @property
-    def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def payload(self) -> _common_pb2.Value:
         """The handler's output, at most 64 KiB. A failed handler may have some too. Absent if there is none."""
 
     def __init__(
         self,
         *,
-        node_id: builtins.str = ...,
-        status: global___AnswerStatus.ValueType = ...,
-        payload: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        error: builtins.str = ...,
+        node_id: _builtins.str = ...,
+        status: Global___AnswerStatus.ValueType = ...,
+        payload: _common_pb2.Value | None = ...,
+        error: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payload", b"payload"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "node_id", b"node_id", "payload", b"payload", "status", b"status"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "node_id", b"node_id", "payload", b"payload", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryAnswer = QueryAnswer
+Global___QueryAnswer: _TypeAlias = QueryAnswer  # noqa: Y015
 
-@typing.final
-class QueryServiceAskRequest(google.protobuf.message.Message):
+@_typing.final
+class QueryServiceAskRequest(_message.Message):
     """Request of Ask."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    @typing.final
-    class TagsEntry(google.protobuf.message.Message):
-        DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    @_typing.final
+    class TagsEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
 
-        KEY_FIELD_NUMBER: builtins.int
-        VALUE_FIELD_NUMBER: builtins.int
-        key: builtins.str
-        value: builtins.str
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
         def __init__(
             self,
             *,
-            key: builtins.str = ...,
-            value: builtins.str = ...,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
         ) -> None: ...
-        def ClearField(self, field_name: typing.Literal["key", b"key", "value", b"value"]) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-    NAME_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    NODE_IDS_FIELD_NUMBER: builtins.int
-    TAGS_FIELD_NUMBER: builtins.int
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name, which selects the responders: 1 to 128 characters of `A-Za-z0-9._/-`."""
-    @property
-    def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def payload(self) -> _common_pb2.Value:
         """The handlers' input, at most 64 KiB. Absent: empty text."""
 
-    @property
-    def node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """Ask only these members. No other member receives the query. Empty: all members that are alive or suspect."""
 
-    @property
-    def tags(self) -> google.protobuf.internal.containers.ScalarMap[builtins.str, builtins.str]:
+    @_builtins.property
+    def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Ask only members that have all these tags."""
 
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
         """How long members have to answer, from 1 ms to 1 hour. Absent: 5 s. An earlier deadline of the call shortens it."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        payload: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        node_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        tags: collections.abc.Mapping[builtins.str, builtins.str] | None = ...,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
+        name: _builtins.str = ...,
+        payload: _common_pb2.Value | None = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        tags: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        timeout: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payload", b"payload", "timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name", "node_ids", b"node_ids", "payload", b"payload", "tags", b"tags", "timeout", b"timeout"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload", "timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "node_ids", b"node_ids", "payload", b"payload", "tags", b"tags", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryServiceAskRequest = QueryServiceAskRequest
+Global___QueryServiceAskRequest: _TypeAlias = QueryServiceAskRequest  # noqa: Y015
 
-@typing.final
-class QueryServiceAskResponse(google.protobuf.message.Message):
+@_typing.final
+class QueryServiceAskResponse(_message.Message):
     """Response of Ask. The first one names the members, and the others have answers."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NODE_IDS_FIELD_NUMBER: builtins.int
-    SKIPPED_NODE_IDS_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    ANSWERS_FIELD_NUMBER: builtins.int
-    @property
-    def node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    NODE_IDS_FIELD_NUMBER: _builtins.int
+    SKIPPED_NODE_IDS_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    ANSWERS_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """In the first response: the addressed members."""
 
-    @property
-    def skipped_node_ids(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.str]:
+    @_builtins.property
+    def skipped_node_ids(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """In the first response: the members that match, but were not asked because they were already dead."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """In the first response: the asking node's sync state. Unless it is IN_SYNC, the node may have left out members."""
 
-    @property
-    def answers(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___QueryAnswer]:
+    @_builtins.property
+    def answers(self) -> _containers.RepeatedCompositeFieldContainer[Global___QueryAnswer]:
         """The answers that have arrived since the previous response."""
 
     def __init__(
         self,
         *,
-        node_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        skipped_node_ids: collections.abc.Iterable[builtins.str] | None = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        answers: collections.abc.Iterable[global___QueryAnswer] | None = ...,
+        node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        skipped_node_ids: _abc.Iterable[_builtins.str] | None = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        answers: _abc.Iterable[Global___QueryAnswer] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["answers", b"answers", "node_ids", b"node_ids", "skipped_node_ids", b"skipped_node_ids", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["answers", b"answers", "node_ids", b"node_ids", "skipped_node_ids", b"skipped_node_ids", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryServiceAskResponse = QueryServiceAskResponse
+Global___QueryServiceAskResponse: _TypeAlias = QueryServiceAskResponse  # noqa: Y015
 
-@typing.final
-class Query(google.protobuf.message.Message):
+@_typing.final
+class Query(_message.Message):
     """A query, as a responder receives it."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ID_FIELD_NUMBER: builtins.int
-    NAME_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    ASKED_BY_FIELD_NUMBER: builtins.int
-    TIMEOUT_FIELD_NUMBER: builtins.int
-    START_BY_SECONDS_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    id: builtins.str
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    ASKED_BY_FIELD_NUMBER: _builtins.int
+    TIMEOUT_FIELD_NUMBER: _builtins.int
+    START_BY_SECONDS_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
     """Identifies the query on all members."""
-    name: builtins.str
+    name: _builtins.str
     """The name."""
-    asked_by: builtins.str
+    asked_by: _builtins.str
     """The node ID of the asking node."""
-    start_by_seconds: builtins.float
+    start_by_seconds: _builtins.float
     """The handler must not start after this time on the receiving node's monotonic clock, in seconds."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The member for which the responder answers. Empty between nodes."""
-    @property
-    def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def payload(self) -> _common_pb2.Value:
         """The input."""
 
-    @property
-    def timeout(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def timeout(self) -> _duration_pb2.Duration:
         """The time that was left for the answer when this message was sent."""
 
     def __init__(
         self,
         *,
-        id: builtins.str = ...,
-        name: builtins.str = ...,
-        payload: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        asked_by: builtins.str = ...,
-        timeout: google.protobuf.duration_pb2.Duration | None = ...,
-        start_by_seconds: builtins.float = ...,
-        node_id: builtins.str = ...,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        payload: _common_pb2.Value | None = ...,
+        asked_by: _builtins.str = ...,
+        timeout: _duration_pb2.Duration | None = ...,
+        start_by_seconds: _builtins.float = ...,
+        node_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payload", b"payload", "timeout", b"timeout"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["asked_by", b"asked_by", "id", b"id", "name", b"name", "node_id", b"node_id", "payload", b"payload", "start_by_seconds", b"start_by_seconds", "timeout", b"timeout"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload", "timeout", b"timeout"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["asked_by", b"asked_by", "id", b"id", "name", b"name", "node_id", b"node_id", "payload", b"payload", "start_by_seconds", b"start_by_seconds", "timeout", b"timeout"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___Query = Query
+Global___Query: _TypeAlias = Query  # noqa: Y015
 
-@typing.final
-class QueryServiceRespondRequest(google.protobuf.message.Message):
+@_typing.final
+class QueryServiceRespondRequest(_message.Message):
     """Request of Respond."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The name of the queries to answer."""
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
+        name: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["name", b"name"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryServiceRespondRequest = QueryServiceRespondRequest
+Global___QueryServiceRespondRequest: _TypeAlias = QueryServiceRespondRequest  # noqa: Y015
 
-@typing.final
-class QueryServiceRespondResponse(google.protobuf.message.Message):
+@_typing.final
+class QueryServiceRespondResponse(_message.Message):
     """Response of Respond."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    QUERY_FIELD_NUMBER: builtins.int
-    CLOCK_SECONDS_FIELD_NUMBER: builtins.int
-    IS_FIRST_FIELD_NUMBER: builtins.int
-    clock_seconds: builtins.float
+    QUERY_FIELD_NUMBER: _builtins.int
+    CLOCK_SECONDS_FIELD_NUMBER: _builtins.int
+    IS_FIRST_FIELD_NUMBER: _builtins.int
+    clock_seconds: _builtins.float
     """The node's monotonic clock in seconds, which has an arbitrary start. A responder tracks its offset to this clock, so
     that it can drop a query that was delayed beyond `start_by_seconds`.
     """
-    is_first: builtins.bool
+    is_first: _builtins.bool
     """Set in the first response, from which on the caller receives queries."""
-    @property
-    def query(self) -> global___Query:
+    @_builtins.property
+    def query(self) -> Global___Query:
         """The query. Absent in the first response, and in one that is sent after each idle minute."""
 
     def __init__(
         self,
         *,
-        query: global___Query | None = ...,
-        clock_seconds: builtins.float = ...,
-        is_first: builtins.bool = ...,
+        query: Global___Query | None = ...,
+        clock_seconds: _builtins.float = ...,
+        is_first: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["query", b"query"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["clock_seconds", b"clock_seconds", "is_first", b"is_first", "query", b"query"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["query", b"query"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock_seconds", b"clock_seconds", "is_first", b"is_first", "query", b"query"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryServiceRespondResponse = QueryServiceRespondResponse
+Global___QueryServiceRespondResponse: _TypeAlias = QueryServiceRespondResponse  # noqa: Y015
 
-@typing.final
-class QueryServiceAnswerRequest(google.protobuf.message.Message):
+@_typing.final
+class QueryServiceAnswerRequest(_message.Message):
     """Request of Answer."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    NAME_FIELD_NUMBER: builtins.int
-    ID_FIELD_NUMBER: builtins.int
-    PAYLOAD_FIELD_NUMBER: builtins.int
-    ERROR_FIELD_NUMBER: builtins.int
-    IS_BUSY_FIELD_NUMBER: builtins.int
-    NODE_ID_FIELD_NUMBER: builtins.int
-    name: builtins.str
+    NAME_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    PAYLOAD_FIELD_NUMBER: _builtins.int
+    ERROR_FIELD_NUMBER: _builtins.int
+    IS_BUSY_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
     """The query's name."""
-    id: builtins.str
+    id: _builtins.str
     """The query's ID."""
-    error: builtins.str
+    error: _builtins.str
     """Why the handler has failed; truncated to 1,000 characters. Empty for a success."""
-    is_busy: builtins.bool
+    is_busy: _builtins.bool
     """The responder has not run the query, because too many of its handlers are running."""
-    node_id: builtins.str
+    node_id: _builtins.str
     """The query's `node_id`. Another node forwards the answer to that member. Empty: the node that receives this call."""
-    @property
-    def payload(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def payload(self) -> _common_pb2.Value:
         """The output, at most 64 KiB. A larger one makes the answer FAILED. May be absent."""
 
     def __init__(
         self,
         *,
-        name: builtins.str = ...,
-        id: builtins.str = ...,
-        payload: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        error: builtins.str = ...,
-        is_busy: builtins.bool = ...,
-        node_id: builtins.str = ...,
+        name: _builtins.str = ...,
+        id: _builtins.str = ...,
+        payload: _common_pb2.Value | None = ...,
+        error: _builtins.str = ...,
+        is_busy: _builtins.bool = ...,
+        node_id: _builtins.str = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["payload", b"payload"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["error", b"error", "id", b"id", "is_busy", b"is_busy", "name", b"name", "node_id", b"node_id", "payload", b"payload"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["payload", b"payload"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["error", b"error", "id", b"id", "is_busy", b"is_busy", "name", b"name", "node_id", b"node_id", "payload", b"payload"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryServiceAnswerRequest = QueryServiceAnswerRequest
+Global___QueryServiceAnswerRequest: _TypeAlias = QueryServiceAnswerRequest  # noqa: Y015
 
-@typing.final
-class QueryServiceAnswerResponse(google.protobuf.message.Message):
+@_typing.final
+class QueryServiceAnswerResponse(_message.Message):
     """Response of Answer."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ACCEPTED_FIELD_NUMBER: builtins.int
-    accepted: builtins.bool
+    ACCEPTED_FIELD_NUMBER: _builtins.int
+    accepted: _builtins.bool
     """False if the query is unknown, has expired, or was already answered, or if the member `node_id` is unreachable."""
     def __init__(
         self,
         *,
-        accepted: builtins.bool = ...,
+        accepted: _builtins.bool = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["accepted", b"accepted"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["accepted", b"accepted"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___QueryServiceAnswerResponse = QueryServiceAnswerResponse
+Global___QueryServiceAnswerResponse: _TypeAlias = QueryServiceAnswerResponse  # noqa: Y015

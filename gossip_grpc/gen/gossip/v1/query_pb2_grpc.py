@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import query_pb2 as gossip_dot_v1_dot_query__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/query_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/query_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class QueryServiceStub(object):
+class QueryServiceStub:
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
     client of that member. It does so at most once, and never after the deadline. Queries are not stored or replicated.
     """
@@ -53,7 +53,7 @@ class QueryServiceStub(object):
                 _registered_method=True)
 
 
-class QueryServiceServicer(object):
+class QueryServiceServicer:
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
     client of that member. It does so at most once, and never after the deadline. Queries are not stored or replicated.
     """
@@ -112,7 +112,7 @@ def add_QueryServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class QueryService(object):
+class QueryService:
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
     client of that member. It does so at most once, and never after the deadline. Queries are not stored or replicated.
     """

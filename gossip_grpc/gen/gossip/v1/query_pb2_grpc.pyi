@@ -3,98 +3,90 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.query_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import query_pb2 as _query_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class QueryServiceStub:
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
     client of that member. It does so at most once, and never after the deadline. Queries are not stored or replicated.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Ask: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAskRequest,
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAskResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> QueryServiceAsyncStub: ...
+    Ask: _grpc.UnaryStreamMultiCallable[_query_pb2.QueryServiceAskRequest, _query_pb2.QueryServiceAskResponse]
     """Asks a query, and streams exactly one answer for each addressed member. The stream ends after the last answer, at
     the timeout at the latest. Every call is a new query, so a retry would run the handlers again.
 
     NOT_FOUND (reason MEMBER_NOT_FOUND) if a named member is unknown, or no member matches. RESOURCE_EXHAUSTED (reason
     QUERY_LIMIT) if the node has too many queries in flight.
     """
-
-    Respond: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondRequest,
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse,
-    ]
+    Respond: _grpc.UnaryStreamMultiCallable[_query_pb2.QueryServiceRespondRequest, _query_pb2.QueryServiceRespondResponse]
     """Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
     several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
     `max_watchers`.
     """
-
-    Answer: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest,
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse,
-    ]
+    Answer: _grpc.UnaryUnaryMultiCallable[_query_pb2.QueryServiceAnswerRequest, _query_pb2.QueryServiceAnswerResponse]
     """Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
     call, so it may pass through a load balancer.
     """
 
-class QueryServiceAsyncStub:
+@_typing.type_check_only
+class QueryServiceAsyncStub(QueryServiceStub):
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
     client of that member. It does so at most once, and never after the deadline. Queries are not stored or replicated.
     """
 
-    Ask: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAskRequest,
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAskResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Ask: _aio.UnaryStreamMultiCallable[_query_pb2.QueryServiceAskRequest, _query_pb2.QueryServiceAskResponse]  # type: ignore[assignment]
     """Asks a query, and streams exactly one answer for each addressed member. The stream ends after the last answer, at
     the timeout at the latest. Every call is a new query, so a retry would run the handlers again.
 
     NOT_FOUND (reason MEMBER_NOT_FOUND) if a named member is unknown, or no member matches. RESOURCE_EXHAUSTED (reason
     QUERY_LIMIT) if the node has too many queries in flight.
     """
-
-    Respond: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondRequest,
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse,
-    ]
+    Respond: _aio.UnaryStreamMultiCallable[_query_pb2.QueryServiceRespondRequest, _query_pb2.QueryServiceRespondResponse]  # type: ignore[assignment]
     """Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
     several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
     `max_watchers`.
     """
-
-    Answer: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest,
-        gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse,
-    ]
+    Answer: _aio.UnaryUnaryMultiCallable[_query_pb2.QueryServiceAnswerRequest, _query_pb2.QueryServiceAnswerResponse]  # type: ignore[assignment]
     """Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
     call, so it may pass through a load balancer.
     """
 
-class QueryServiceServicer(metaclass=abc.ABCMeta):
+class QueryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Queries: ask all members, or some, and collect their answers. A member passes a query to a responder, which is a
     client of that member. It does so at most once, and never after the deadline. Queries are not stored or replicated.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Ask(
         self,
-        request: gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAskRequest,
+        request: _query_pb2.QueryServiceAskRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAskResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAskResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_query_pb2.QueryServiceAskResponse], _abc.AsyncIterator[_query_pb2.QueryServiceAskResponse]]:
         """Asks a query, and streams exactly one answer for each addressed member. The stream ends after the last answer, at
         the timeout at the latest. Every call is a new query, so a retry would run the handlers again.
 
@@ -102,25 +94,25 @@ class QueryServiceServicer(metaclass=abc.ABCMeta):
         QUERY_LIMIT) if the node has too many queries in flight.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Respond(
         self,
-        request: gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondRequest,
+        request: _query_pb2.QueryServiceRespondRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceRespondResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_query_pb2.QueryServiceRespondResponse], _abc.AsyncIterator[_query_pb2.QueryServiceRespondResponse]]:
         """Makes the caller a responder of this node, and streams the queries that it must pass to Answer. If a name has
         several responders, each query goes to the one with the fewest unanswered queries. A responder counts towards
         `max_watchers`.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Answer(
         self,
-        request: gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerRequest,
+        request: _query_pb2.QueryServiceAnswerRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.query_pb2.QueryServiceAnswerResponse]]:
+    ) -> _typing.Union[_query_pb2.QueryServiceAnswerResponse, _abc.Awaitable[_query_pb2.QueryServiceAnswerResponse]]:
         """Answers a query that Respond has delivered. Copy the query's `name`, `id` and `node_id`; any member then accepts the
         call, so it may pass through a load balancer.
         """
 
-def add_QueryServiceServicer_to_server(servicer: QueryServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_QueryServiceServicer_to_server(servicer: QueryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -3,31 +3,31 @@
 isort:skip_file
 """
 
-import builtins
-import collections.abc
-import google.protobuf.descriptor
-import google.protobuf.duration_pb2
-import google.protobuf.internal.containers
-import google.protobuf.internal.enum_type_wrapper
-import google.protobuf.message
-import google.protobuf.timestamp_pb2
-import gossip_grpc.gen.gossip.v1.common_pb2
+from collections import abc as _abc
+from google.protobuf import descriptor as _descriptor
+from google.protobuf import duration_pb2 as _duration_pb2
+from google.protobuf import message as _message
+from google.protobuf import timestamp_pb2 as _timestamp_pb2
+from google.protobuf.internal import containers as _containers
+from google.protobuf.internal import enum_type_wrapper as _enum_type_wrapper
+from gossip_grpc.gen.gossip.v1 import common_pb2 as _common_pb2
+import builtins as _builtins
 import sys
-import typing
+import typing as _typing
 
-if sys.version_info >= (3, 10):
-    import typing as typing_extensions
+if sys.version_info >= (3, 11):
+    from typing import TypeAlias as _TypeAlias, Never as _Never
 else:
-    import typing_extensions
+    from typing_extensions import TypeAlias as _TypeAlias, Never as _Never
 
-DESCRIPTOR: google.protobuf.descriptor.FileDescriptor
+DESCRIPTOR: _descriptor.FileDescriptor
 
 class _SetEventKind:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SetEventKindEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SetEventKind.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SetEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SetEventKind.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SET_EVENT_KIND_UNSPECIFIED: _SetEventKind.ValueType  # 0
     """Never sent."""
     SET_EVENT_KIND_RESET: _SetEventKind.ValueType  # 1
@@ -68,14 +68,14 @@ SET_EVENT_KIND_SYNC: SetEventKind.ValueType  # 30
 """The node's sync status has changed, or the node is still SYNCING. Sent only with `report_sync`. Has only `sync`,
 `cause` and, after CURRENT, `resume_token`.
 """
-global___SetEventKind = SetEventKind
+Global___SetEventKind: _TypeAlias = SetEventKind  # noqa: Y015
 
 class _SetChangeReason:
-    ValueType = typing.NewType("ValueType", builtins.int)
-    V: typing_extensions.TypeAlias = ValueType
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
 
-class _SetChangeReasonEnumTypeWrapper(google.protobuf.internal.enum_type_wrapper._EnumTypeWrapper[_SetChangeReason.ValueType], builtins.type):
-    DESCRIPTOR: google.protobuf.descriptor.EnumDescriptor
+class _SetChangeReasonEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_SetChangeReason.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
     SET_CHANGE_REASON_UNSPECIFIED: _SetChangeReason.ValueType  # 0
     """A client has added or removed it, or the event is neither ADDED nor REMOVED."""
     SET_CHANGE_REASON_EXPIRED: _SetChangeReason.ValueType  # 1
@@ -96,55 +96,59 @@ SET_CHANGE_REASON_HIDDEN: SetChangeReason.ValueType  # 2
 """In REMOVED: the node that it is bound to is dead or has left. The element may come back."""
 SET_CHANGE_REASON_SHOWN: SetChangeReason.ValueType  # 3
 """In ADDED: it was hidden, and its node is back; or a wall clock that was ahead has been corrected."""
-global___SetChangeReason = SetChangeReason
+Global___SetChangeReason: _TypeAlias = SetChangeReason  # noqa: Y015
 
-@typing.final
-class SetSummary(google.protobuf.message.Message):
+@_typing.final
+class SetSummary(_message.Message):
     """One set in a listing."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key."""
-    size: builtins.int
+    size: _builtins.int
     """Number of its elements, at least 1."""
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        size: builtins.int = ...,
+        key: _builtins.str = ...,
+        size: _builtins.int = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "size", b"size"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetSummary = SetSummary
+Global___SetSummary: _TypeAlias = SetSummary  # noqa: Y015
 
-@typing.final
-class SetServiceGetRequest(google.protobuf.message.Message):
+@_typing.final
+class SetServiceGetRequest(_message.Message):
     """Request of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    ONLY_HIDDEN_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    ONLY_HIDDEN_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum elements per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB.
     Only an empty `next_page_token` ends the listing.
     """
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, for the same key. Empty for the first page."""
-    only_hidden: builtins.bool
+    only_hidden: _builtins.bool
     """Whether to list, instead of the visible elements, the node-bound ones that are hidden because their node is dead or
     has left. They reappear if the node returns, unless they are removed. The response has no size. Default: false.
     """
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen. The node waits for them until shortly before
         the deadline, and then fails with DEADLINE_EXCEEDED, reason SESSION_BEHIND, and the missing writes. Absent: no
         wait.
@@ -153,130 +157,142 @@ class SetServiceGetRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        only_hidden: builtins.bool = ...,
+        key: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        only_hidden: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["key", b"key", "only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceGetRequest = SetServiceGetRequest
+Global___SetServiceGetRequest: _TypeAlias = SetServiceGetRequest  # noqa: Y015
 
-@typing.final
-class SetServiceGetResponse(google.protobuf.message.Message):
+@_typing.final
+class SetServiceGetResponse(_message.Message):
     """Response of Get."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    ELEMENTS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SIZE_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    ELEMENTS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SIZE_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    size: builtins.int
+    size: _builtins.int
     """Number of elements of the whole set."""
-    @property
-    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
+    @_builtins.property
+    def elements(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Value]:
         """The elements: text in order of code points, then bytes in order of bytes."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the writes that added the elements in this page. Absent if there are none."""
 
     def __init__(
         self,
         *,
-        elements: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Value] | None = ...,
-        next_page_token: builtins.str = ...,
-        size: builtins.int = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        elements: _abc.Iterable[_common_pb2.Value] | None = ...,
+        next_page_token: _builtins.str = ...,
+        size: _builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["elements", b"elements", "next_page_token", b"next_page_token", "session", b"session", "size", b"size"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "next_page_token", b"next_page_token", "session", b"session", "size", b"size"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceGetResponse = SetServiceGetResponse
+Global___SetServiceGetResponse: _TypeAlias = SetServiceGetResponse  # noqa: Y015
 
-@typing.final
-class SetServiceContainsRequest(google.protobuf.message.Message):
+@_typing.final
+class SetServiceContainsRequest(_message.Message):
     """Request of Contains."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    ELEMENTS_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    ELEMENTS_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    @property
-    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
+    @_builtins.property
+    def elements(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Value]:
         """The elements: 1 to 1,000, none of them empty. Text never equals bytes."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        elements: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Value] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        key: _builtins.str = ...,
+        elements: _abc.Iterable[_common_pb2.Value] | None = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["elements", b"elements", "key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["elements", b"elements", "key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceContainsRequest = SetServiceContainsRequest
+Global___SetServiceContainsRequest: _TypeAlias = SetServiceContainsRequest  # noqa: Y015
 
-@typing.final
-class SetServiceContainsResponse(google.protobuf.message.Message):
+@_typing.final
+class SetServiceContainsResponse(_message.Message):
     """Response of Contains."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    FOUND_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    @property
-    def found(self) -> google.protobuf.internal.containers.RepeatedScalarFieldContainer[builtins.bool]:
+    FOUND_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
         """Whether the set has each element, in the order of the request."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of the writes that added the found elements. Absent if there are none."""
 
     def __init__(
         self,
         *,
-        found: collections.abc.Iterable[builtins.bool] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
+        found: _abc.Iterable[_builtins.bool] | None = ...,
+        session: _common_pb2.Session | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["found", b"found", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceContainsResponse = SetServiceContainsResponse
+Global___SetServiceContainsResponse: _TypeAlias = SetServiceContainsResponse  # noqa: Y015
 
-@typing.final
-class SetServiceAddRequest(google.protobuf.message.Message):
+@_typing.final
+class SetServiceAddRequest(_message.Message):
     """Request of Add."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    ELEMENTS_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    ELEMENTS_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
+    @_builtins.property
+    def elements(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Value]:
         """The elements: 1 to 1,000, each 1 byte to 64 KiB."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The write wins over all writes that this session has seen. The node first waits for them, as in a read. Absent: no
         wait.
         """
@@ -284,139 +300,151 @@ class SetServiceAddRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        elements: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Value] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        key: _builtins.str = ...,
+        elements: _abc.Iterable[_common_pb2.Value] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "elements", b"elements", "key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "elements", b"elements", "key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceAddRequest = SetServiceAddRequest
+Global___SetServiceAddRequest: _TypeAlias = SetServiceAddRequest  # noqa: Y015
 
-@typing.final
-class SetServiceAddResponse(google.protobuf.message.Message):
+@_typing.final
+class SetServiceAddResponse(_message.Message):
     """Response of Add."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    ADDED_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    added: builtins.int
+    added: _builtins.int
     """How many of the elements this node did not hold before."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        added: builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        added: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["added", b"added", "durability", b"durability", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "durability", b"durability", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceAddResponse = SetServiceAddResponse
+Global___SetServiceAddResponse: _TypeAlias = SetServiceAddResponse  # noqa: Y015
 
-@typing.final
-class SetServiceAddEphemeralRequest(google.protobuf.message.Message):
+@_typing.final
+class SetServiceAddEphemeralRequest(_message.Message):
     """Request of AddEphemeral. It needs `ttl`, `node_bound`, or both."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    ELEMENTS_FIELD_NUMBER: builtins.int
-    TTL_FIELD_NUMBER: builtins.int
-    NODE_BOUND_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    ELEMENTS_FIELD_NUMBER: _builtins.int
+    TTL_FIELD_NUMBER: _builtins.int
+    NODE_BOUND_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    node_bound: builtins.bool
+    node_bound: _builtins.bool
     """The elements are hidden while this node is dead or has left, and are gone when it restarts without its state."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
+    @_builtins.property
+    def elements(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Value]:
         """The elements: 1 to 1,000, each 1 byte to 64 KiB."""
 
-    @property
-    def ttl(self) -> google.protobuf.duration_pb2.Duration:
+    @_builtins.property
+    def ttl(self) -> _duration_pb2.Duration:
         """The elements expire after this time: 1 ms to ten years. Absent: no TTL."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The node waits for this session's writes first, as a read does. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        elements: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Value] | None = ...,
-        ttl: google.protobuf.duration_pb2.Duration | None = ...,
-        node_bound: builtins.bool = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        key: _builtins.str = ...,
+        elements: _abc.Iterable[_common_pb2.Value] | None = ...,
+        ttl: _duration_pb2.Duration | None = ...,
+        node_bound: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session", "ttl", b"ttl"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "elements", b"elements", "key", b"key", "node_bound", b"node_bound", "session", b"session", "ttl", b"ttl"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session", "ttl", b"ttl"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "elements", b"elements", "key", b"key", "node_bound", b"node_bound", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceAddEphemeralRequest = SetServiceAddEphemeralRequest
+Global___SetServiceAddEphemeralRequest: _TypeAlias = SetServiceAddEphemeralRequest  # noqa: Y015
 
-@typing.final
-class SetServiceAddEphemeralResponse(google.protobuf.message.Message):
+@_typing.final
+class SetServiceAddEphemeralResponse(_message.Message):
     """Response of AddEphemeral."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    ADDED_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    ADDED_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    added: builtins.int
+    added: _builtins.int
     """How many of the elements were not in the set before, at this node."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write."""
 
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        added: builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        added: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["added", b"added", "durability", b"durability", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["added", b"added", "durability", b"durability", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceAddEphemeralResponse = SetServiceAddEphemeralResponse
+Global___SetServiceAddEphemeralResponse: _TypeAlias = SetServiceAddEphemeralResponse  # noqa: Y015
 
-@typing.final
-class SetServiceRemoveRequest(google.protobuf.message.Message):
+@_typing.final
+class SetServiceRemoveRequest(_message.Message):
     """Request of Remove."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KEY_FIELD_NUMBER: builtins.int
-    ELEMENTS_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    key: builtins.str
+    KEY_FIELD_NUMBER: _builtins.int
+    ELEMENTS_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
     """The key: UTF-8, 1 to 512 bytes."""
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    durability: _common_pb2.Durability.ValueType
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
-    @property
-    def elements(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[gossip_grpc.gen.gossip.v1.common_pb2.Value]:
+    @_builtins.property
+    def elements(self) -> _containers.RepeatedCompositeFieldContainer[_common_pb2.Value]:
         """The elements: 1 to 1,000, each 1 byte to 64 KiB."""
 
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The write wins over all writes that this session has seen. The node first waits for them, as in a read. Absent: no
         wait.
         """
@@ -424,31 +452,34 @@ class SetServiceRemoveRequest(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        key: builtins.str = ...,
-        elements: collections.abc.Iterable[gossip_grpc.gen.gossip.v1.common_pb2.Value] | None = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
+        key: _builtins.str = ...,
+        elements: _abc.Iterable[_common_pb2.Value] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "elements", b"elements", "key", b"key", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "elements", b"elements", "key", b"key", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceRemoveRequest = SetServiceRemoveRequest
+Global___SetServiceRemoveRequest: _TypeAlias = SetServiceRemoveRequest  # noqa: Y015
 
-@typing.final
-class SetServiceRemoveResponse(google.protobuf.message.Message):
+@_typing.final
+class SetServiceRemoveResponse(_message.Message):
     """Response of Remove."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SESSION_FIELD_NUMBER: builtins.int
-    DURABILITY_FIELD_NUMBER: builtins.int
-    REMOVED_FIELD_NUMBER: builtins.int
-    durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    REMOVED_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
     """The durability of the write, which is at least the requested one."""
-    removed: builtins.int
+    removed: _builtins.int
     """How many of the elements this node held before."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """Session token of this write. Has no dots if the node had none of the elements, and then covers their earlier
         removals in `complete`. Only an earlier removal that follows a write which this node lacks is a dot.
         """
@@ -456,184 +487,200 @@ class SetServiceRemoveResponse(google.protobuf.message.Message):
     def __init__(
         self,
         *,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        durability: gossip_grpc.gen.gossip.v1.common_pb2.Durability.ValueType = ...,
-        removed: builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        removed: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["durability", b"durability", "removed", b"removed", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "removed", b"removed", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceRemoveResponse = SetServiceRemoveResponse
+Global___SetServiceRemoveResponse: _TypeAlias = SetServiceRemoveResponse  # noqa: Y015
 
-@typing.final
-class SetServiceListRequest(google.protobuf.message.Message):
+@_typing.final
+class SetServiceListRequest(_message.Message):
     """Request of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    PAGE_SIZE_FIELD_NUMBER: builtins.int
-    PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    ONLY_HIDDEN_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    ONLY_HIDDEN_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    page_size: builtins.int
+    page_size: _builtins.int
     """Maximum sets per page, up to 10,000. Default: 1,000. A page may have fewer, because it is limited to 1 MiB."""
-    page_token: builtins.str
+    page_token: _builtins.str
     """The previous page's `next_page_token`, for the same prefix. Empty for the first page."""
-    only_hidden: builtins.bool
+    only_hidden: _builtins.bool
     """Whether to list instead the sets that have hidden elements, as in Get, without their sizes. Default: false."""
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        page_size: builtins.int = ...,
-        page_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        only_hidden: builtins.bool = ...,
+        prefix: _builtins.str = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        only_hidden: _builtins.bool = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["only_hidden", b"only_hidden", "page_size", b"page_size", "page_token", b"page_token", "prefix", b"prefix", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceListRequest = SetServiceListRequest
+Global___SetServiceListRequest: _TypeAlias = SetServiceListRequest  # noqa: Y015
 
-@typing.final
-class SetServiceListResponse(google.protobuf.message.Message):
+@_typing.final
+class SetServiceListResponse(_message.Message):
     """Response of List."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    SETS_FIELD_NUMBER: builtins.int
-    NEXT_PAGE_TOKEN_FIELD_NUMBER: builtins.int
-    next_page_token: builtins.str
+    SETS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
     """The token for the next page. Empty on the last page."""
-    @property
-    def sets(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SetSummary]:
+    @_builtins.property
+    def sets(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetSummary]:
         """The sets in order of their keys (by Unicode code point)."""
 
     def __init__(
         self,
         *,
-        sets: collections.abc.Iterable[global___SetSummary] | None = ...,
-        next_page_token: builtins.str = ...,
+        sets: _abc.Iterable[Global___SetSummary] | None = ...,
+        next_page_token: _builtins.str = ...,
     ) -> None: ...
-    def ClearField(self, field_name: typing.Literal["next_page_token", b"next_page_token", "sets", b"sets"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["next_page_token", b"next_page_token", "sets", b"sets"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceListResponse = SetServiceListResponse
+Global___SetServiceListResponse: _TypeAlias = SetServiceListResponse  # noqa: Y015
 
-@typing.final
-class SetServiceWatchRequest(google.protobuf.message.Message):
+@_typing.final
+class SetServiceWatchRequest(_message.Message):
     """Request of Watch."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    PREFIX_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    SESSION_FIELD_NUMBER: builtins.int
-    REPORT_SYNC_FIELD_NUMBER: builtins.int
-    ALLOW_BATCHES_FIELD_NUMBER: builtins.int
-    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: builtins.int
-    prefix: builtins.str
+    PREFIX_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    REPORT_SYNC_FIELD_NUMBER: _builtins.int
+    ALLOW_BATCHES_FIELD_NUMBER: _builtins.int
+    BATCH_INTERVAL_MILLISECONDS_FIELD_NUMBER: _builtins.int
+    prefix: _builtins.str
     """Only keys that begin with this. At most 4 KiB. Default: all keys."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """As in KeyValueService.Watch. Empty for a new watch."""
-    report_sync: builtins.bool
+    report_sync: _builtins.bool
     """Whether to send SYNC whenever the node's sync status changes. Default: false."""
-    allow_batches: builtins.bool
+    allow_batches: _builtins.bool
     """Whether the node may send several responses in one message, as `batch`, which costs far less CPU. Default: false."""
-    batch_interval_milliseconds: builtins.int
+    batch_interval_milliseconds: _builtins.int
     """With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
     cannot read many messages. More than 400 counts as 400. Default: 0.
     """
-    @property
-    def session(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Session:
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
         """The snapshot reflects at least the writes that this session has seen, as in Get. Absent: no wait."""
 
     def __init__(
         self,
         *,
-        prefix: builtins.str = ...,
-        resume_token: builtins.str = ...,
-        session: gossip_grpc.gen.gossip.v1.common_pb2.Session | None = ...,
-        report_sync: builtins.bool = ...,
-        allow_batches: builtins.bool = ...,
-        batch_interval_milliseconds: builtins.int = ...,
+        prefix: _builtins.str = ...,
+        resume_token: _builtins.str = ...,
+        session: _common_pb2.Session | None = ...,
+        report_sync: _builtins.bool = ...,
+        allow_batches: _builtins.bool = ...,
+        batch_interval_milliseconds: _builtins.int = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["session", b"session"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["allow_batches", b"allow_batches", "batch_interval_milliseconds", b"batch_interval_milliseconds", "prefix", b"prefix", "report_sync", b"report_sync", "resume_token", b"resume_token", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceWatchRequest = SetServiceWatchRequest
+Global___SetServiceWatchRequest: _TypeAlias = SetServiceWatchRequest  # noqa: Y015
 
-@typing.final
-class SetServiceWatchResponse(google.protobuf.message.Message):
+@_typing.final
+class SetServiceWatchResponse(_message.Message):
     """Response of Watch: one event."""
 
-    DESCRIPTOR: google.protobuf.descriptor.Descriptor
+    DESCRIPTOR: _descriptor.Descriptor
 
-    KIND_FIELD_NUMBER: builtins.int
-    KEY_FIELD_NUMBER: builtins.int
-    ELEMENT_FIELD_NUMBER: builtins.int
-    DOT_FIELD_NUMBER: builtins.int
-    CLOCK_FIELD_NUMBER: builtins.int
-    RESUME_TOKEN_FIELD_NUMBER: builtins.int
-    CAUSE_FIELD_NUMBER: builtins.int
-    OBSERVE_TIME_FIELD_NUMBER: builtins.int
-    REASON_FIELD_NUMBER: builtins.int
-    SYNC_FIELD_NUMBER: builtins.int
-    BATCH_FIELD_NUMBER: builtins.int
-    kind: global___SetEventKind.ValueType
+    KIND_FIELD_NUMBER: _builtins.int
+    KEY_FIELD_NUMBER: _builtins.int
+    ELEMENT_FIELD_NUMBER: _builtins.int
+    DOT_FIELD_NUMBER: _builtins.int
+    CLOCK_FIELD_NUMBER: _builtins.int
+    RESUME_TOKEN_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    OBSERVE_TIME_FIELD_NUMBER: _builtins.int
+    REASON_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    BATCH_FIELD_NUMBER: _builtins.int
+    kind: Global___SetEventKind.ValueType
     """The kind of event."""
-    key: builtins.str
+    key: _builtins.str
     """The key of the set. Empty in RESET and CURRENT."""
-    clock: builtins.int
+    clock: _builtins.int
     """Lamport clock of that write."""
-    resume_token: builtins.str
+    resume_token: _builtins.str
     """The token that resumes the watch after this event. Empty before CURRENT."""
-    cause: builtins.str
+    cause: _builtins.str
     """In RESET and CURRENT: a human-readable cause."""
-    reason: global___SetChangeReason.ValueType
+    reason: Global___SetChangeReason.ValueType
     """In ADDED and REMOVED: the reason, if it was not a write."""
-    @property
-    def element(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Value:
+    @_builtins.property
+    def element(self) -> _common_pb2.Value:
         """The element. Absent in RESET and CURRENT."""
 
-    @property
-    def dot(self) -> gossip_grpc.gen.gossip.v1.common_pb2.Dot:
+    @_builtins.property
+    def dot(self) -> _common_pb2.Dot:
         """The write that caused the event. Absent in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def observe_time(self) -> google.protobuf.timestamp_pb2.Timestamp:
+    @_builtins.property
+    def observe_time(self) -> _timestamp_pb2.Timestamp:
         """When the node observed the change, by its clock, in whole milliseconds. Absent in RESET, SNAPSHOT and CURRENT."""
 
-    @property
-    def sync(self) -> gossip_grpc.gen.gossip.v1.common_pb2.SyncState:
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
         """In CURRENT and SYNC: the node's sync state."""
 
-    @property
-    def batch(self) -> google.protobuf.internal.containers.RepeatedCompositeFieldContainer[global___SetServiceWatchResponse]:
+    @_builtins.property
+    def batch(self) -> _containers.RepeatedCompositeFieldContainer[Global___SetServiceWatchResponse]:
         """With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields."""
 
     def __init__(
         self,
         *,
-        kind: global___SetEventKind.ValueType = ...,
-        key: builtins.str = ...,
-        element: gossip_grpc.gen.gossip.v1.common_pb2.Value | None = ...,
-        dot: gossip_grpc.gen.gossip.v1.common_pb2.Dot | None = ...,
-        clock: builtins.int = ...,
-        resume_token: builtins.str = ...,
-        cause: builtins.str = ...,
-        observe_time: google.protobuf.timestamp_pb2.Timestamp | None = ...,
-        reason: global___SetChangeReason.ValueType = ...,
-        sync: gossip_grpc.gen.gossip.v1.common_pb2.SyncState | None = ...,
-        batch: collections.abc.Iterable[global___SetServiceWatchResponse] | None = ...,
+        kind: Global___SetEventKind.ValueType = ...,
+        key: _builtins.str = ...,
+        element: _common_pb2.Value | None = ...,
+        dot: _common_pb2.Dot | None = ...,
+        clock: _builtins.int = ...,
+        resume_token: _builtins.str = ...,
+        cause: _builtins.str = ...,
+        observe_time: _timestamp_pb2.Timestamp | None = ...,
+        reason: Global___SetChangeReason.ValueType = ...,
+        sync: _common_pb2.SyncState | None = ...,
+        batch: _abc.Iterable[Global___SetServiceWatchResponse] | None = ...,
     ) -> None: ...
-    def HasField(self, field_name: typing.Literal["dot", b"dot", "element", b"element", "observe_time", b"observe_time", "sync", b"sync"]) -> builtins.bool: ...
-    def ClearField(self, field_name: typing.Literal["batch", b"batch", "cause", b"cause", "clock", b"clock", "dot", b"dot", "element", b"element", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "reason", b"reason", "resume_token", b"resume_token", "sync", b"sync"]) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["dot", b"dot", "element", b"element", "observe_time", b"observe_time", "sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["batch", b"batch", "cause", b"cause", "clock", b"clock", "dot", b"dot", "element", b"element", "key", b"key", "kind", b"kind", "observe_time", b"observe_time", "reason", b"reason", "resume_token", b"resume_token", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
 
-global___SetServiceWatchResponse = SetServiceWatchResponse
+Global___SetServiceWatchResponse: _TypeAlias = SetServiceWatchResponse  # noqa: Y015

@@ -5,7 +5,7 @@ import warnings
 
 from gossip_grpc.gen.gossip.v1 import set_pb2 as gossip_dot_v1_dot_set__pb2
 
-GRPC_GENERATED_VERSION = '1.66.2'
+GRPC_GENERATED_VERSION = '1.86.1'
 GRPC_VERSION = grpc.__version__
 _version_not_supported = False
 
@@ -18,14 +18,14 @@ except ImportError:
 if _version_not_supported:
     raise RuntimeError(
         f'The grpc package installed is at version {GRPC_VERSION},'
-        + f' but the generated code in gossip/v1/set_pb2_grpc.py depends on'
+        + ' but the generated code in gossip/v1/set_pb2_grpc.py depends on'
         + f' grpcio>={GRPC_GENERATED_VERSION}.'
         + f' Please upgrade your grpc module to grpcio>={GRPC_GENERATED_VERSION}'
         + f' or downgrade your generated code using grpcio-tools<={GRPC_VERSION}.'
     )
 
 
-class SetServiceStub(object):
+class SetServiceStub:
     """Replicated add-wins sets (OR-sets). A remove cancels only the adds that its node has seen, so a concurrent add
     survives. A set that does not exist reads as empty.
     """
@@ -73,7 +73,7 @@ class SetServiceStub(object):
                 _registered_method=True)
 
 
-class SetServiceServicer(object):
+class SetServiceServicer:
     """Replicated add-wins sets (OR-sets). A remove cancels only the adds that its node has seen, so a concurrent add
     survives. A set that does not exist reads as empty.
     """
@@ -177,7 +177,7 @@ def add_SetServiceServicer_to_server(servicer, server):
 
 
  # This class is part of an EXPERIMENTAL API.
-class SetService(object):
+class SetService:
     """Replicated add-wins sets (OR-sets). A remove cancels only the adds that its node has seen, so a concurrent add
     survives. A set that does not exist reads as empty.
     """

@@ -3,195 +3,155 @@
 isort:skip_file
 """
 
-import abc
-import collections.abc
-import gossip_grpc.gen.gossip.v1.set_pb2
-import grpc
-import grpc.aio
-import typing
+from collections import abc as _abc
+from gossip_grpc.gen.gossip.v1 import set_pb2 as _set_pb2
+from grpc import aio as _aio
+import abc as _abc_1
+import grpc as _grpc
+import sys
+import typing as _typing
 
-_T = typing.TypeVar("_T")
+if sys.version_info >= (3, 11):
+    from typing import Self as _Self
+else:
+    from typing_extensions import Self as _Self
 
-class _MaybeAsyncIterator(collections.abc.AsyncIterator[_T], collections.abc.Iterator[_T], metaclass=abc.ABCMeta): ...
+_T = _typing.TypeVar("_T")
 
-class _ServicerContext(grpc.ServicerContext, grpc.aio.ServicerContext):  # type: ignore[misc, type-arg]
+class _MaybeAsyncIterator(_abc.AsyncIterator[_T], _abc.Iterator[_T], metaclass=_abc_1.ABCMeta): ...
+
+class _ServicerContext(_grpc.ServicerContext, _aio.ServicerContext):  # type: ignore[misc, type-arg]
     ...
+
+GRPC_GENERATED_VERSION: str
+GRPC_VERSION: str
 
 class SetServiceStub:
     """Replicated add-wins sets (OR-sets). A remove cancels only the adds that its node has seen, so a concurrent add
     survives. A set that does not exist reads as empty.
     """
 
-    def __init__(self, channel: typing.Union[grpc.Channel, grpc.aio.Channel]) -> None: ...
-    Get: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetResponse,
-    ]
+    @_typing.overload
+    def __new__(cls, channel: _grpc.Channel) -> _Self: ...
+    @_typing.overload
+    def __new__(cls, channel: _aio.Channel) -> SetServiceAsyncStub: ...
+    Get: _grpc.UnaryUnaryMultiCallable[_set_pb2.SetServiceGetRequest, _set_pb2.SetServiceGetResponse]
     """Lists the elements of one set, a page at a time: text before bytes, each in order."""
-
-    Contains: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse,
-    ]
+    Contains: _grpc.UnaryUnaryMultiCallable[_set_pb2.SetServiceContainsRequest, _set_pb2.SetServiceContainsResponse]
     """Tells whether a set has each of some elements. The cost does not depend on the size of the set."""
-
-    Add: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddResponse,
-    ]
+    Add: _grpc.UnaryUnaryMultiCallable[_set_pb2.SetServiceAddRequest, _set_pb2.SetServiceAddResponse]
     """Adds elements to a set. If the call is rejected, none is added."""
-
-    AddEphemeral: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse,
-    ]
+    AddEphemeral: _grpc.UnaryUnaryMultiCallable[_set_pb2.SetServiceAddEphemeralRequest, _set_pb2.SetServiceAddEphemeralResponse]
     """Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
     node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
     (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
     """
-
-    Remove: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceRemoveRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceRemoveResponse,
-    ]
+    Remove: _grpc.UnaryUnaryMultiCallable[_set_pb2.SetServiceRemoveRequest, _set_pb2.SetServiceRemoveResponse]
     """Removes elements from a set, including hidden ones. Removing an element that the node does not have is not an
     error.
     """
-
-    List: grpc.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceListRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceListResponse,
-    ]
+    List: _grpc.UnaryUnaryMultiCallable[_set_pb2.SetServiceListRequest, _set_pb2.SetServiceListResponse]
     """Lists the non-empty sets in key order, a page at a time."""
-
-    Watch: grpc.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceWatchResponse,
-    ]
+    Watch: _grpc.UnaryStreamMultiCallable[_set_pb2.SetServiceWatchRequest, _set_pb2.SetServiceWatchResponse]
     """Streams a snapshot of the sets with a prefix, then CURRENT, then every added or removed element on this node. The
     rules are those of KeyValueService.Watch.
     """
 
-class SetServiceAsyncStub:
+@_typing.type_check_only
+class SetServiceAsyncStub(SetServiceStub):
     """Replicated add-wins sets (OR-sets). A remove cancels only the adds that its node has seen, so a concurrent add
     survives. A set that does not exist reads as empty.
     """
 
-    Get: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetResponse,
-    ]
+    def __init__(self, channel: _aio.Channel) -> None: ...
+    Get: _aio.UnaryUnaryMultiCallable[_set_pb2.SetServiceGetRequest, _set_pb2.SetServiceGetResponse]  # type: ignore[assignment]
     """Lists the elements of one set, a page at a time: text before bytes, each in order."""
-
-    Contains: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse,
-    ]
+    Contains: _aio.UnaryUnaryMultiCallable[_set_pb2.SetServiceContainsRequest, _set_pb2.SetServiceContainsResponse]  # type: ignore[assignment]
     """Tells whether a set has each of some elements. The cost does not depend on the size of the set."""
-
-    Add: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddResponse,
-    ]
+    Add: _aio.UnaryUnaryMultiCallable[_set_pb2.SetServiceAddRequest, _set_pb2.SetServiceAddResponse]  # type: ignore[assignment]
     """Adds elements to a set. If the call is rejected, none is added."""
-
-    AddEphemeral: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse,
-    ]
+    AddEphemeral: _aio.UnaryUnaryMultiCallable[_set_pb2.SetServiceAddEphemeralRequest, _set_pb2.SetServiceAddEphemeralResponse]  # type: ignore[assignment]
     """Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
     node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
     (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
     """
-
-    Remove: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceRemoveRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceRemoveResponse,
-    ]
+    Remove: _aio.UnaryUnaryMultiCallable[_set_pb2.SetServiceRemoveRequest, _set_pb2.SetServiceRemoveResponse]  # type: ignore[assignment]
     """Removes elements from a set, including hidden ones. Removing an element that the node does not have is not an
     error.
     """
-
-    List: grpc.aio.UnaryUnaryMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceListRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceListResponse,
-    ]
+    List: _aio.UnaryUnaryMultiCallable[_set_pb2.SetServiceListRequest, _set_pb2.SetServiceListResponse]  # type: ignore[assignment]
     """Lists the non-empty sets in key order, a page at a time."""
-
-    Watch: grpc.aio.UnaryStreamMultiCallable[
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceWatchRequest,
-        gossip_grpc.gen.gossip.v1.set_pb2.SetServiceWatchResponse,
-    ]
+    Watch: _aio.UnaryStreamMultiCallable[_set_pb2.SetServiceWatchRequest, _set_pb2.SetServiceWatchResponse]  # type: ignore[assignment]
     """Streams a snapshot of the sets with a prefix, then CURRENT, then every added or removed element on this node. The
     rules are those of KeyValueService.Watch.
     """
 
-class SetServiceServicer(metaclass=abc.ABCMeta):
+class SetServiceServicer(metaclass=_abc_1.ABCMeta):
     """Replicated add-wins sets (OR-sets). A remove cancels only the adds that its node has seen, so a concurrent add
     survives. A set that does not exist reads as empty.
     """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Get(
         self,
-        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetRequest,
+        request: _set_pb2.SetServiceGetRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceGetResponse]]:
+    ) -> _typing.Union[_set_pb2.SetServiceGetResponse, _abc.Awaitable[_set_pb2.SetServiceGetResponse]]:
         """Lists the elements of one set, a page at a time: text before bytes, each in order."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Contains(
         self,
-        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsRequest,
+        request: _set_pb2.SetServiceContainsRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceContainsResponse]]:
+    ) -> _typing.Union[_set_pb2.SetServiceContainsResponse, _abc.Awaitable[_set_pb2.SetServiceContainsResponse]]:
         """Tells whether a set has each of some elements. The cost does not depend on the size of the set."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Add(
         self,
-        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddRequest,
+        request: _set_pb2.SetServiceAddRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddResponse]]:
+    ) -> _typing.Union[_set_pb2.SetServiceAddResponse, _abc.Awaitable[_set_pb2.SetServiceAddResponse]]:
         """Adds elements to a set. If the call is rejected, none is added."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def AddEphemeral(
         self,
-        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralRequest,
+        request: _set_pb2.SetServiceAddEphemeralRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceAddEphemeralResponse]]:
+    ) -> _typing.Union[_set_pb2.SetServiceAddEphemeralResponse, _abc.Awaitable[_set_pb2.SetServiceAddEphemeralResponse]]:
         """Adds elements that expire after a TTL or are bound to this node, as for presence. An element is present while any
         node's add of it is live. Adding it again on the same node replaces that node's add. With a TTL, UNAVAILABLE
         (reason CLOCK_WRONG) on a node whose clock is over 10 s away from its peers' clocks.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Remove(
         self,
-        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceRemoveRequest,
+        request: _set_pb2.SetServiceRemoveRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceRemoveResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceRemoveResponse]]:
+    ) -> _typing.Union[_set_pb2.SetServiceRemoveResponse, _abc.Awaitable[_set_pb2.SetServiceRemoveResponse]]:
         """Removes elements from a set, including hidden ones. Removing an element that the node does not have is not an
         error.
         """
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def List(
         self,
-        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceListRequest,
+        request: _set_pb2.SetServiceListRequest,
         context: _ServicerContext,
-    ) -> typing.Union[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceListResponse, collections.abc.Awaitable[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceListResponse]]:
+    ) -> _typing.Union[_set_pb2.SetServiceListResponse, _abc.Awaitable[_set_pb2.SetServiceListResponse]]:
         """Lists the non-empty sets in key order, a page at a time."""
 
-    @abc.abstractmethod
+    @_abc_1.abstractmethod
     def Watch(
         self,
-        request: gossip_grpc.gen.gossip.v1.set_pb2.SetServiceWatchRequest,
+        request: _set_pb2.SetServiceWatchRequest,
         context: _ServicerContext,
-    ) -> typing.Union[collections.abc.Iterator[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceWatchResponse], collections.abc.AsyncIterator[gossip_grpc.gen.gossip.v1.set_pb2.SetServiceWatchResponse]]:
+    ) -> _typing.Union[_abc.Iterator[_set_pb2.SetServiceWatchResponse], _abc.AsyncIterator[_set_pb2.SetServiceWatchResponse]]:
         """Streams a snapshot of the sets with a prefix, then CURRENT, then every added or removed element on this node. The
         rules are those of KeyValueService.Watch.
         """
 
-def add_SetServiceServicer_to_server(servicer: SetServiceServicer, server: typing.Union[grpc.Server, grpc.aio.Server]) -> None: ...
+def add_SetServiceServicer_to_server(servicer: SetServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...
