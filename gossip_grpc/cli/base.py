@@ -90,7 +90,7 @@ R = TypeVar("R", bound="CommandRunner")
 T = TypeVar("T")
 
 
-class DurationType(click.ParamType):  # type: ignore[type-arg]  # not generic in older versions
+class DurationType(click.ParamType[float]):
     """A duration in seconds or with a unit, within bounds. Without bounds, any positive duration."""
 
     name = "time"
@@ -125,7 +125,7 @@ DURATION = DurationType()
 WAIT_DURATION = WaitDurationType()
 
 
-class CaseInsensitiveChoice(click.Choice):  # type: ignore[type-arg]  # not generic in older versions
+class CaseInsensitiveChoice(click.Choice[str]):
     """One of a fixed set of values, in upper or lower case."""
 
     def convert(self, value: Any, param: click.Parameter | None, ctx: click.Context | None) -> Any:

@@ -27,7 +27,7 @@ def format_time(unix_time: float | None) -> str:
     return datetime.fromtimestamp(unix_time).astimezone().isoformat(" ", "seconds").replace("+00:00", "Z")
 
 
-class PastTimeType(click.ParamType):  # type: ignore[type-arg]  # not generic in older versions
+class PastTimeType(click.ParamType[float]):
     """A moment as Unix time, from a duration before now, a date or a Unix time."""
 
     name = "time"

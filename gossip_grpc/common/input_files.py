@@ -94,11 +94,13 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
         found = tomllib.loads(text)
     except RecursionError:
         raise too_deep from None
-    except ValueError as error:  # includes TOMLDecodeError, and the error for too many digits
-        problem, position = _split_position(str(error), text)
+    except tomllib.TOMLDecodeError as error:
+        problem = error.msg + describe_character(error.doc, error.pos)
         is_escape = "\\" in problem or "hex value" in problem
         advice = "put a path with backslashes in single quotes" if is_escape else _ADVICE
-        raise ConfigError(f"{path}{position}: is not valid TOML 1.0 ({problem}); {advice}") from None
+        raise ConfigError(f"{path}, line {error.lineno}, column {error.colno}: is not valid TOML ({problem}); {advice}") from None
+    except ValueError as error:  # an integer has too many digits
+        raise ConfigError(f"{path}: is not valid TOML ({error}); {_ADVICE}") from None
     if _measure_depth(found) > _MAX_TOML_DEPTH:  # dotted keys in inline tables multiply it, without any recursion
         raise too_deep
     return found
@@ -122,18 +124,6 @@ def describe_character(text: str, index: int) -> str:
     if character.isascii():
         return ""
     return f": found U+{ord(character):04X} {unicodedata.name(character, '')}".rstrip()
-
-
-def _split_position(message: str, text: str) -> tuple[str, str]:
-    """Split tomllib's message into its text and its 1-based position. The position is empty if it names none."""
-    problem, found, _ = message.partition(" (at end of document)")
-    if found:
-        return problem, f", line {text.count(chr(10)) + 1}, column {len(text) - text.rfind(chr(10))}"
-    if named := re.search(r" \(at line (\d+), column (\d+)\)$", message):
-        line, column = int(named[1]), int(named[2])
-        character = describe_character(text.split("\n")[line - 1], column - 1)
-        return message[: named.start()] + character, f", line {line}, column {column}"
-    return message, ""
 
 
 def _encoding_error(path: str | Path, before: bytes) -> ConfigError:

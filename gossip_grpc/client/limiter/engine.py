@@ -14,7 +14,7 @@ from gossip_grpc.common.arguments import invalid_argument
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision, check_rate_limit
 from gossip_grpc.errors import GossipError, InvalidArgumentError, PermissionDeniedError
 
-OutagePolicy: TypeAlias = Literal["local", "allow", "reject", "raise"]
+OutagePolicy = Literal["local", "allow", "reject", "raise"]
 
 OUTAGE_RETRY_AFTER = 1_000
 """The `reset_after` of a request that is rejected because of an outage, in milliseconds."""

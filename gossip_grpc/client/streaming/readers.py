@@ -384,8 +384,7 @@ class AsyncResultStream(AsyncGenerator[T, None]):
     def __init__(self, source: AsyncGenerator[Iterable[T], None], *, is_listing: bool = False) -> None:
         self._buffer = _TaskBuffer(source, is_listing=is_listing)
 
-    # Frameworks detect a stream with `inspect.isasyncgen`. ResultStream cannot pose as a generator in the same way,
-    # because `asyncio.iscoroutine` of Python 3.11 would then take it for a coroutine.
+    # Frameworks detect a stream with `inspect.isasyncgen`.
     __class__ = AsyncGeneratorType  # type: ignore[assignment]  # `isinstance` accepts this type and the real one
 
     async def read(self, timeout: float | None = None) -> T:  # noqa: ASYNC109  the same signature as the blocking method

@@ -20,18 +20,6 @@ from gossip_grpc.common.platforms.signals import variables_for
 DEFAULT_EDITOR = "notepad" if sys.platform == "win32" else "vi"
 
 
-def unblock_pipe(descriptor: int) -> None:
-    """Make a pipe's reads or writes non-blocking. A read of an empty pipe then raises an OSError."""
-    if sys.platform == "win32":  # has `os.set_blocking` only since Python 3.12
-        import _winapi
-        import msvcrt
-
-        pipe_nowait = 1
-        _winapi.SetNamedPipeHandleState(msvcrt.get_osfhandle(descriptor), pipe_nowait, None, None)
-    else:
-        os.set_blocking(descriptor, False)
-
-
 def split_command(line: str) -> list[str]:
     """Split a command line at spaces outside quotes. On Windows a backslash is part of a path, and escapes nothing.
 
@@ -122,7 +110,7 @@ def request_stop(process: subprocess.Popen[bytes]) -> None:
     elif process.poll() is None:
         try:
             process.send_signal(signal.CTRL_BREAK_EVENT)
-        except (OSError, SystemError):  # there is no console; older Pythons report that as a SystemError
+        except OSError:  # there is no console
             kill_group(process)
 
 

@@ -16,7 +16,6 @@ with suppress(ImportError):  # Windows has neither. A later import would fail wi
     import fcntl
     import termios
 
-_IP_PKTINFO = 8  # Linux's value; Python 3.11 has no name for it
 _PKTINFO_BYTES = 20
 
 _TCP_INFO = struct.Struct("=B51xI")  # tcpi_state and tcpi_last_data_recv
@@ -143,7 +142,7 @@ def record_destinations(udp: socket.socket) -> None:
     if udp.family == socket.AF_INET6:
         udp.setsockopt(socket.IPPROTO_IPV6, socket.IPV6_RECVPKTINFO, 1)
     else:
-        udp.setsockopt(socket.IPPROTO_IP, _IP_PKTINFO, 1)
+        udp.setsockopt(socket.IPPROTO_IP, socket.IP_PKTINFO, 1)
 
 
 def receive_datagram(udp: socket.socket, size: int) -> Datagram | None:

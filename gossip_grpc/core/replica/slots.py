@@ -211,7 +211,7 @@ class SlotTable:
         self._live += len(records)
         self.usage.count_keys(records, bytes_of_values([record.content.value for record in records]), has_ttl=True)
         limits = [now + record.content.lifetime / 1000 for record in records]
-        ends = list(map(min, timer_ends, limits))
+        ends = list(map(min, timer_ends, limits, strict=True))
         self.timers.start_all(records, ends)
         self._log_new_keys(KeyRun(records, ends))
 

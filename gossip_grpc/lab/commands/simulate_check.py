@@ -26,7 +26,7 @@ _MAX_LISTED = 10
 """Maximum number of failing seeds, and of violations per seed, to list."""
 
 
-class _SeedRange(click.ParamType):  # type: ignore[type-arg]  # not generic before click 8.3
+class _SeedRange(click.ParamType[range]):
     name = "A..B"
 
     def convert(self, value: object, param: click.Parameter | None, ctx: click.Context | None) -> range:

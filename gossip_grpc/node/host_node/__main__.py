@@ -13,7 +13,6 @@ from contextlib import suppress
 
 from gossip_grpc.client.limiter.host.node_process import FAILURE_LOGGER, SWEEP_LOGGER
 from gossip_grpc.client.limiter.host.table import HitTable
-from gossip_grpc.common.platforms.children import unblock_pipe
 from gossip_grpc.errors import ConfigError, GossipError
 from gossip_grpc.node.host_node.node import HostNode
 
@@ -35,7 +34,7 @@ def _send_record(logger: str, level: int = logging.NOTSET, message: str = "") ->
 def _configure_log(level: int) -> None:
     log = logging.getLogger("gossip_grpc")
     log.setLevel(level)
-    unblock_pipe(_STDOUT)
+    os.set_blocking(_STDOUT, False)
     log.addHandler(_HolderLog())
 
 

@@ -178,7 +178,7 @@ def _read_columns(columns: peer_pb2.OriginColumns, named: set[Origin], path: str
     for name in names:
         if not is_name(name):
             raise malformed_error(f"{path}.node_ids", "1 to 128 characters of A-Za-z0-9._-", name[:60])
-    found = dict(zip(map(Origin, names, generations), sequences, strict=True))
+    found = dict(zip(map(Origin, names, generations, strict=True), sequences, strict=True))
     if len(found) != len(names) or not named.isdisjoint(found):
         raise malformed_error(path, "each origin once", "an origin twice")
     if 0 in sequences:

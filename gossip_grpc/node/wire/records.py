@@ -469,7 +469,7 @@ def _read_share_batch(message: Any, origin: Origin, _: list[Origin]) -> _Read:
         raise malformed_error("keys", f"as long as the other columns, 1 to {MAX_BATCH_SHARES}", f"{len(keys)} long")
     if not all(keys) or max(map(len, keys)) > MAX_WIRE_KEY_BYTES:
         raise malformed_error("keys", f"1 to {MAX_WIRE_KEY_BYTES} bytes each", "an empty or a longer key")
-    if sequences[-1] != message.sequence or not all(map(lt, [0, *sequences], sequences)):
+    if sequences[-1] != message.sequence or not all(map(lt, [0, *sequences], sequences, strict=False)):
         raise malformed_error("sequences", f"increasing, up to {message.sequence}", "another order")
     batch = ShareBatch(*_read_window(message), _read_keep(message), keys, sequences, epochs, added)
     return (origin, message.sequence), batch

@@ -231,7 +231,7 @@ def use_system_resolver() -> None:
 def _init_grpc(variable: str, default: str) -> None:
     """Initialize gRPC with a default for an environment variable, which it reads once.
 
-    Subprocesses do not inherit it. It has no effect on grpcio before 1.86, which reads its variables on import.
+    Subprocesses do not inherit it.
 
     After its last channel is closed, gRPC shuts down in a background thread. A child forked during that shutdown
     inherits the thread's lock and deadlocks. So one channel, which never connects, stays open (see `release_grpc`).

@@ -167,7 +167,7 @@ def call_at_exit(flush: Callable[[float], object]) -> None:
 
     Args:
         flush: takes the seconds for which it may block, and logs what it could not save. It must not start a thread,
-            which Python 3.12 forbids at exit. It must leave its object usable, because exit handlers of the
+            which Python forbids at exit. It must leave its object usable, because exit handlers of the
             application may run later.
     """
     flushes = _flushes.get()
@@ -202,7 +202,7 @@ def _wrap_immediate_exit() -> None:
     def flush_and_exit(status: int) -> NoReturn:
         status = operator.index(status)
         try:
-            # Python 3.12 starts no thread once the main thread has ended, but that exit would flush in any case.
+            # Python starts no thread once the main thread has ended, but that exit would flush in any case.
             if _flushes.peek() and (_start_watchdog(exit_now, status) or not threading.main_thread().is_alive()):
                 current_process().is_exiting_immediately = True
                 _flush_buffers()

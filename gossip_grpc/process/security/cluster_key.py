@@ -148,7 +148,7 @@ def _certificate_builder(
 ) -> x509.CertificateBuilder:
     """Start a certificate with the extensions that all share. Only the CA's own certificate may sign others.
 
-    Strict clients such as Python 3.13 reject a CA without a key usage (RFC 5280, 4.2.1.3 and 4.2.1.9).
+    Strict clients such as Python reject a CA without a key usage (RFC 5280, 4.2.1.3 and 4.2.1.9).
     """
     identifier = x509.AuthorityKeyIdentifier.from_issuer_public_key(issuing.public_key())
     issues = public == issuing.public_key()

@@ -10,7 +10,7 @@ from math import inf
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding
-from cryptography.x509.oid import ExtendedKeyUsageOID, SignatureAlgorithmOID
+from cryptography.x509.oid import ExtendedKeyUsageOID, PublicKeyAlgorithmOID
 
 from gossip_grpc.process.security.chains import find_chain_end, list_constraints, list_signers, permits_name
 from gossip_grpc.process.security.client_certificates import UNREADABLE, read_extensions
@@ -83,8 +83,8 @@ def _list_extension_flaws(leaf: x509.Certificate, peer_names: Sequence[str]) -> 
 def has_supported_key(certificate: x509.Certificate) -> bool:
     """Whether gRPC can use a certificate's key with every version of TLS."""
     key = certificate.public_key()
-    if isinstance(key, rsa.RSAPublicKey):  # cryptography 42 lacks the attribute
-        return getattr(certificate, "public_key_algorithm_oid", None) != SignatureAlgorithmOID.RSASSA_PSS
+    if isinstance(key, rsa.RSAPublicKey):
+        return certificate.public_key_algorithm_oid != PublicKeyAlgorithmOID.RSASSA_PSS
     return isinstance(key, ec.EllipticCurvePublicKey) and isinstance(key.curve, ec.SECP256R1 | ec.SECP384R1)
 
 

@@ -131,7 +131,7 @@ class TlsSession:
             if fingerprint not in accepted or datetime.now(UTC) > accepted[fingerprint][0]:
                 raise ValueError("it has expired since its session began, or was never accepted")
             return accepted[fingerprint][1]
-        encoded = _list_issuers(self._tls)
+        encoded = self._tls.get_verified_chain()[1:]
         chain = [leaf, *map(x509.load_der_x509_certificate, encoded)]
         if evades_name_constraints(leaf, chain[1:]):
             raise ValueError("its CA has name constraints, so it needs a subject alternative name")
@@ -171,13 +171,6 @@ class TlsSession:
         if self._output.pending:
             records.append(self._output.read())
         return b"".join(records)
-
-
-def _list_issuers(tls: Any) -> list[bytes]:
-    if sys.version_info >= (3, 13):
-        return list(tls.get_verified_chain()[1:])
-    chain = tls._sslobj.get_verified_chain()  # noqa: SLF001  Python 3.13 has made this method public
-    return [ssl.PEM_cert_to_DER_cert(each.public_bytes()) for each in chain[1:]]
 
 
 def _create_context(protocol: str) -> ssl.SSLContext:

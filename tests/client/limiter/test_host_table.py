@@ -248,7 +248,7 @@ def test_a_flood_lifts_no_limit_and_its_room_is_reused(no_node, open_host, tmp_p
     host, second = open_host(max_records=1), WIDE._replace(length=1_000)
     assert (admit(host, 3), admit(host, 1, "known")) == (3, 1)
     with pytest.raises(ResourceExhaustedError, match="max_records"):
-        list(map(host.add, (f"{number:0200}" for number in range(5_000)), [second] * 5_000, [1] * 5_000))
+        list(map(host.add, (f"{number:0200}" for number in range(5_000)), [second] * 5_000, [1] * 5_000, strict=True))
     assert (admit(host, 1), admit(host, 5, "known")) == (0, 2)
     assert all(host.add(f"{number:0200}", second, 2**50) == 2**50 + 1 for number in range(100))
     fitted = sum(host.read_total(f"{number:0200}", second) > 0 for number in range(2_000))

@@ -116,7 +116,7 @@ async def test_the_history_names_the_client_of_each_call_in_a_group(tmp_path, mo
 
     async with run_site(tmp_path, monkeypatch, history_prefixes=("*",)) as (nodes, _):
         names = ["ann", "bob", "cid"]
-        await asyncio.gather(*map(create, nodes, names))
+        await asyncio.gather(*map(create, nodes, names, strict=True))
         assert [
             version.author.name for name in names for version in (await nodes[0].kv.history(name)).versions
         ] == names

@@ -188,7 +188,7 @@ async def test_strict_tls_accepts_what_a_key_issues(key_file: str, tmp_path: Pat
     ):
         own = source.load()
         side = ssl.create_default_context(purpose, cadata=own.authorities.decode())
-        side.verify_flags |= ssl.VERIFY_X509_STRICT  # the default since Python 3.13
+        assert side.verify_flags & ssl.VERIFY_X509_STRICT
         side.verify_mode = ssl.CERT_REQUIRED
         side.load_cert_chain(write(tmp_path / "pair", own.certificate.decode(), own.key.decode()))
         sides.append(side)

@@ -25,7 +25,7 @@ from io import DEFAULT_BUFFER_SIZE, FileIO
 from pathlib import Path
 from typing import Any
 
-from gossip_grpc.common.platforms.children import start_in_group, unblock_pipe
+from gossip_grpc.common.platforms.children import start_in_group
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.runtime.process import current_process
 
@@ -52,7 +52,7 @@ def run_node_process(config: Config, directory: Path, stopping: threading.Event,
     pipe = subprocess.PIPE
     child: Any = start_in_group(_build_command(), stdin=pipe, stdout=pipe, env=environment, bufsize=0)
     with child.stdout:
-        unblock_pipe(child.stdout.fileno())
+        os.set_blocking(child.stdout.fileno(), False)
         with child.stdin, suppress(OSError):  # the child has exited: EPIPE, or EINVAL on Windows
             level = logging.getLogger("gossip_grpc").getEffectiveLevel()
             child.stdin.write(pickle.dumps((config, directory, level)))
