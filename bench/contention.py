@@ -13,7 +13,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable
-from typing import Protocol, cast
+from typing import Protocol
 
 import grpc
 
@@ -41,7 +41,7 @@ class _Client(Protocol):
 class _StockClient:
     def __init__(self, address: str) -> None:
         self._channel = grpc.aio.insecure_channel(address, [("grpc.use_local_subchannel_pool", 1)])
-        self._stub = cast("kv_pb2_grpc.KeyValueServiceAsyncStub", kv_pb2_grpc.KeyValueServiceStub(self._channel))
+        self._stub = kv_pb2_grpc.KeyValueServiceStub(self._channel)
 
     async def put_many(self, entries: list[tuple[str, str]]) -> None:
         request = kv_pb2.KeyValueServiceApplyRequest()

@@ -16,7 +16,6 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import cast
 
 import grpc
 
@@ -58,7 +57,7 @@ async def _start_nodes(stack: contextlib.AsyncExitStack, directory: Path) -> lis
     updates: list[Update] = []
     for node in sorted(cluster.nodes, key=lambda node: node.node_id != deciding)[: len(PLACES)]:
         channel = await stack.enter_async_context(grpc.aio.insecure_channel(node.client_address))
-        stub = cast("kv_pb2_grpc.KeyValueServiceAsyncStub", kv_pb2_grpc.KeyValueServiceStub(channel))
+        stub = kv_pb2_grpc.KeyValueServiceStub(channel)
         await stub.Put(kv_pb2.KeyValueServicePutRequest(key=KEY, value=common_pb2.Value(text=servers.VALUE)))
         updates.append(partial(_update, stub))
     await cluster.wait_converged()

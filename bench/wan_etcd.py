@@ -62,7 +62,7 @@ class EtcdStore:
                 try:
                     await self.put(node, "ready", b"")
                     break
-                except (OSError, HTTPException):
+                except OSError, HTTPException:
                     if time.monotonic() > deadline:
                         raise
                     connection.close()

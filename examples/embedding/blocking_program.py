@@ -53,5 +53,5 @@ if __name__ == "__main__":
         )
     except ConfigError as error:
         sys.exit(str(error))
-    except (KeyboardInterrupt, SystemExit):
+    except KeyboardInterrupt, SystemExit:
         print("left the cluster", flush=True)

@@ -17,7 +17,7 @@ from importlib import import_module
 from importlib.util import find_spec
 from inspect import cleandoc
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NoReturn, TypeVar
+from typing import TYPE_CHECKING, Any, NoReturn
 
 import click
 from click.core import ParameterSource
@@ -84,10 +84,6 @@ _SECURITY_OPTIONS = {
     "token_file": "Access token, for nodes with an access file. GOSSIP_TOKEN may hold the token itself.",
 }
 """Help texts of the TLS and authentication options."""
-
-F = TypeVar("F", bound=Callable[..., Any])
-R = TypeVar("R", bound="CommandRunner")
-T = TypeVar("T")
 
 
 class DurationType(click.ParamType[float]):
@@ -224,17 +220,17 @@ class SharedOptions:
 
         return self._create_runner(CommandRunner)
 
-    def run_call(self, call: ClientCall[T]) -> T:
+    def run_call[T](self, call: ClientCall[T]) -> T:
         """Execute a single operation."""
         with self.runner() as runner:
             return runner.run(call)
 
-    def collect_listing(self, listing: Listing[T]) -> list[T]:
+    def collect_listing[T](self, listing: Listing[T]) -> list[T]:
         """Fetch all pages of a listing."""
         with self.runner() as runner:
             return list(runner.iter_items(listing))
 
-    def _create_runner(self, kind: type[R]) -> R:
+    def _create_runner[R: "CommandRunner"](self, kind: type[R]) -> R:
         import logging  # noqa: PLC0415 - see the module docstring
 
         logging.basicConfig(format="%(message)s")  # shows why a registration or a watch is waiting
@@ -280,7 +276,7 @@ def _store_shared_option(ctx: click.Context, parameter: click.Parameter, value: 
     setattr(settings, name, value)
 
 
-def combine_options(*options: Callable[[Any], Any]) -> Callable[[F], F]:
+def combine_options[F: Callable[..., Any]](*options: Callable[[Any], Any]) -> Callable[[F], F]:
     """Combine several click options into one decorator, keeping their order."""
 
     def decorate(function: F) -> F:
@@ -296,7 +292,7 @@ without_log_option = click.option(
 )
 
 
-def output_option(*more: str, hidden: bool = False) -> Callable[[F], F]:
+def output_option[F: Callable[..., Any]](*more: str, hidden: bool = False) -> Callable[[F], F]:
     """Add `--output`, with `more` formats besides table and json."""
     return click.option(
         "--output",
@@ -308,7 +304,7 @@ def output_option(*more: str, hidden: bool = False) -> Callable[[F], F]:
     )
 
 
-def node_options(*, hidden: bool = False) -> Callable[[F], F]:
+def node_options[F: Callable[..., Any]](*, hidden: bool = False) -> Callable[[F], F]:
     """Add the options of every command that connects to a node: address, timeout, security and output."""
     shared = partial(click.option, expose_value=False, callback=_store_shared_option, hidden=hidden)
     return combine_options(
@@ -357,7 +353,7 @@ durability_option = click.option(
 )
 
 
-def session_option() -> Callable[[F], F]:
+def session_option[F: Callable[..., Any]]() -> Callable[[F], F]:
     """Add `--session`, for commands that read or write data."""
 
     def remember(ctx: click.Context, _: click.Parameter, text: str | None) -> None:

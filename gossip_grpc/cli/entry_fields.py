@@ -36,7 +36,7 @@ def convert_consul_entry(found: object) -> dict[str, Any]:
         value: object = b64decode(encoded, validate=True).decode()
     except UnicodeDecodeError:
         value = {"base64": encoded}
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ValueError("value is not base64, as --format consul requires") from None
     return {"key": found.get("key"), "value": value}
 

@@ -12,7 +12,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -21,7 +21,6 @@ from gossip_grpc.cli.base import (
     WAIT_DURATION,
     CaseInsensitiveChoice,
     Command,
-    F,
     SharedOptions,
     combine_options,
     node_options,
@@ -39,8 +38,6 @@ if TYPE_CHECKING:
 RETRY_INTERVAL = 0.5
 """Seconds between attempts to reach the node at the start."""
 
-T = TypeVar("T")
-
 
 def parse_tag_pairs(ctx: click.Context, parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, str]:
     """Parse NAME=VALUE arguments."""
@@ -56,7 +53,7 @@ def parse_tag_pairs(ctx: click.Context, parameter: click.Parameter, given: tuple
         raise click.BadParameter(str(error), ctx, parameter) from None
 
 
-def tag_option(text: str) -> Callable[[F], F]:
+def tag_option[F: Callable[..., Any]](text: str) -> Callable[[F], F]:
     """Add a repeatable `--tag NAME=VALUE` with this help text."""
     return click.option("--tag", "tags", metavar="NAME=VALUE", multiple=True, callback=parse_tag_pairs, help=text)
 
@@ -114,7 +111,7 @@ class HandlerCommand:
             if self._is_stopping:  # a responder's thread can get here after `stop_running`
                 run.terminate()
             return run.check_result(self._arguments[0], seconds)
-        except (SystemExit, KeyboardInterrupt):
+        except SystemExit, KeyboardInterrupt:
             self._report_interruption()
             raise
         finally:
@@ -161,7 +158,7 @@ def handler_process(arguments: Sequence[str]) -> Iterator[HandlerCommand]:
         yield handler
 
 
-def connect_to_node(connect: Callable[[], T], *, retry: bool) -> T:
+def connect_to_node[T](connect: Callable[[], T], *, retry: bool) -> T:
     """Return the result of `connect`. With `retry`, call it until a node responds."""
     has_warned = False
     while True:
@@ -176,7 +173,7 @@ def connect_to_node(connect: Callable[[], T], *, retry: bool) -> T:
         time.sleep(RETRY_INTERVAL)
 
 
-def _open_stream(create_stream: Callable[[], Iterator[T]], *, retry: bool) -> Iterator[T]:
+def _open_stream[T](create_stream: Callable[[], Iterator[T]], *, retry: bool) -> Iterator[T]:
     """Wait for the first event of a stream, after which it reconnects by itself. Return all its events."""
 
     def connect() -> Iterator[T]:

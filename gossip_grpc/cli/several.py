@@ -5,7 +5,7 @@ from __future__ import annotations
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -19,7 +19,6 @@ _MAX_EXAMPLE_KEYS = 3
 _CONCURRENT_CALLS = 32
 """Calls that a command keeps in flight, so that they share messages and disk writes."""
 
-T = TypeVar("T")
 
 keys_or_prefix = combine_options(
     click.argument("keys", metavar="[KEY]...", nargs=-1),
@@ -32,7 +31,7 @@ keys_or_prefix = combine_options(
 )
 
 
-def warn_if_pattern(prefix: str, items: Iterable[T]) -> Iterator[T]:
+def warn_if_pattern[T](prefix: str, items: Iterable[T]) -> Iterator[T]:
     """Pass on the results of a prefix query. If there are none, warn that `*` is not a wildcard."""
     found = iter(items)
     first = list(islice(found, 1))

@@ -6,7 +6,7 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 import click
 
@@ -53,9 +53,6 @@ class _WatchEvent(Protocol):
     def sync(self) -> SyncState | None: ...
 
 
-E = TypeVar("E", bound=_WatchEvent)
-
-
 def _warn_about_pattern(_: click.Context, __: click.Parameter, prefix: str) -> str:
     if prefix.endswith("*"):
         click.echo(f"Note: a prefix is not a pattern, so this waits for names that begin with {prefix!r}", err=True)
@@ -66,7 +63,7 @@ resume_option = click.option("--resume", metavar="TOKEN", default="", help="Cont
 watch_options = combine_options(click.argument("prefix", default="", callback=_warn_about_pattern), resume_option)
 
 
-def print_events(
+def print_events[E: _WatchEvent](
     events: Iterable[E], *, as_json: bool, about: Callable[[E], str], facts: Callable[[E], dict[str, object]]
 ) -> None:
     """Print events until the stream ends.

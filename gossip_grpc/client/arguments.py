@@ -10,7 +10,7 @@ from collections.abc import Iterable, Mapping
 from datetime import timedelta
 from functools import lru_cache
 from math import inf
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
@@ -33,8 +33,6 @@ _DURABILITIES: dict[str, common_pb2.Durability.ValueType] = {
     Durability.DISK: common_pb2.DURABILITY_DISK,
 }
 
-M = TypeVar("M", bound=Message)
-
 
 def encode_value(field: str, given: object) -> common_pb2.Value:
     if isinstance(given, bytes):
@@ -56,7 +54,7 @@ def encode_content(field: str, given: object) -> common_pb2.Value:
     return encode_value(field, given)
 
 
-def add_elements(request: M, given: Iterable[object]) -> M:
+def add_elements[M: Message](request: M, given: Iterable[object]) -> M:
     """Fill in a request's `elements` and return it. Building each message apart and copying it takes twice as long."""
     elements = cast("Any", request).elements
     for element in given:

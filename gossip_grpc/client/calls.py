@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import grpc
 from google.protobuf.message import Message
@@ -36,10 +36,6 @@ from gossip_grpc.process.runtime.process import current_process
 
 DEFAULT_RECONNECT = math.inf
 """Seconds for which an interrupted stream tries to reconnect."""
-
-T = TypeVar("T")
-_Request = TypeVar("_Request", bound=Message)
-_Response = TypeVar("_Response")
 
 
 class Stubs:
@@ -97,7 +93,7 @@ class RequestStream:
 
 
 @dataclass(slots=True)  # a frozen dataclass takes five times as long to construct
-class ClientCall(Generic[T]):
+class ClientCall[T]:
     """A call with a single response.
 
     Attributes:
@@ -194,14 +190,14 @@ class StreamHealth:
         self.log(logging.WARNING, "%s has ended: %s", self._description, cause)
 
 
-class SnapshotEvents(list[T]):
+class SnapshotEvents[T](list[T]):
     """Consecutive SNAPSHOT events. They have no tokens, so a stream can pass them on like a single one."""
 
     kind, token = "snapshot", ""
 
 
 @dataclass(frozen=True, slots=True)
-class Stream(Generic[T]):
+class Stream[T]:
     """A call with a stream of responses, which lasts until either side closes it.
 
     Attributes:
@@ -298,17 +294,15 @@ class _Paged(Protocol):
     next_page_token: str
 
 
-_Page = TypeVar("_Page", bound=_Paged)
-
-Listing: TypeAlias = Callable[[str], ClientCall[tuple[list[T], str]]]
+type Listing[T] = Callable[[str], ClientCall[tuple[list[T], str]]]
 """Maps a page token ("" for the first page) to the call for that page, which returns the items and the next token."""
 
 
-def unary_call(
-    method: Callable[[Stubs], grpc.UnaryUnaryMultiCallable[_Request, _Response]],
-    request: _Request,
-    read: Callable[[_Response], T],
-    token: Callable[[_Response, T], Session | None] | None = None,
+def unary_call[Request: Message, Response, T](
+    method: Callable[[Stubs], grpc.UnaryUnaryMultiCallable[Request, Response]],
+    request: Request,
+    read: Callable[[Response], T],
+    token: Callable[[Response, T], Session | None] | None = None,
     *,
     timeout: float | None,
     needs_request_id: bool = False,
@@ -321,11 +315,11 @@ def unary_call(
     )
 
 
-def paged_call(
-    method: Callable[[Stubs], grpc.UnaryUnaryMultiCallable[_Request, _Page]],
-    request: Callable[[str], _Request],
-    read: Callable[[_Page], Iterable[T]],
-    token: Callable[[_Page, list[T]], Session | None] | None = None,
+def paged_call[Request: Message, Page: _Paged, T](
+    method: Callable[[Stubs], grpc.UnaryUnaryMultiCallable[Request, Page]],
+    request: Callable[[str], Request],
+    read: Callable[[Page], Iterable[T]],
+    token: Callable[[Page, list[T]], Session | None] | None = None,
     *,
     timeout: float | None,
 ) -> Listing[T]:
@@ -344,10 +338,10 @@ def paged_call(
     return page
 
 
-def resumable_stream(
-    method: Callable[[Stubs], grpc.UnaryStreamMultiCallable[_Request, _Response]],
-    request: _Request,
-    read: Callable[[_Response], T],
+def resumable_stream[Request: Message, Response, T](
+    method: Callable[[Stubs], grpc.UnaryStreamMultiCallable[Request, Response]],
+    request: Request,
+    read: Callable[[Response], T],
     reset: Callable[[str], T],
     *,
     reconnect: float,

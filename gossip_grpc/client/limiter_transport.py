@@ -9,7 +9,7 @@ from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from gossip_grpc.client.arguments import encode_duration
 from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
@@ -24,8 +24,6 @@ from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.process.runtime.fork_safety import has_green_threads
 from gossip_grpc.process.runtime.process import ProcessLocal
-
-T = TypeVar("T")
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +63,7 @@ class _TransportCalls:
         self._waits_for_restart = not options.has_fallback
         self._recalls = ProcessLocal(CancelToken)
 
-    def run(self, call: ClientCall[T], /) -> T:
+    def run[T](self, call: ClientCall[T], /) -> T:
         result: T = self._transport.run(replace(call, waits_for_restart=self._waits_for_restart))
         return result
 

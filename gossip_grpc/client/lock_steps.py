@@ -10,7 +10,7 @@ import secrets
 from collections.abc import Generator
 from datetime import timedelta
 from math import inf
-from typing import Any, TypeAlias
+from typing import Any
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall
@@ -41,7 +41,7 @@ RETRY_DELAY, MAX_POLL_SECONDS = 0.1, 10.0
 
 MIN_CALL_TIMEOUT = 0.05
 
-Steps: TypeAlias = Generator[ClientCall[Any] | float, Any, None]
+type Steps = Generator[ClientCall[Any] | float, Any]
 
 
 class HoldState:

@@ -130,7 +130,7 @@ class AsyncHold(_BaseHold):
         self._enter_once()
         try:
             await _run_steps_async(self._client, self._state.acquire())
-        except (Exception, asyncio.CancelledError):
+        except Exception, asyncio.CancelledError:
             await self._release(MAX_WITHDRAWAL_WAIT)
             raise
         self._block = asyncio.current_task()

@@ -7,7 +7,7 @@ from contextlib import aclosing, closing, suppress
 from dataclasses import replace
 from functools import wraps
 from inspect import Parameter, Signature, signature
-from typing import Any, Concatenate, ParamSpec, TypeVar, cast
+from typing import Any, Concatenate, cast
 
 from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, SnapshotEvents, Stream
 from gossip_grpc.client.runners import (
@@ -22,10 +22,6 @@ from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.client.streaming.service_watches import AsyncServiceWatch, ServiceWatch
 from gossip_grpc.errors import KeyNotFoundError
 
-P = ParamSpec("P")
-T = TypeVar("T")
-R = TypeVar("R")
-
 
 class MethodGroup:
     """A base class that renames generated methods after their attributes, for `help()` and error messages."""
@@ -37,7 +33,7 @@ class MethodGroup:
                 method.__name__, method.__qualname__ = name, f"{cls.__qualname__}.{name}"
 
 
-def unary_method(operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[CallRunner, P], T]:
+def unary_method[**P, T](operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[CallRunner, P], T]:
 
     @_copy_signature(operation)
     def method(self: CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> T:
@@ -52,7 +48,7 @@ def unary_method(operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[
     return method
 
 
-def async_unary_method(
+def async_unary_method[**P, T](
     operation: Callable[P, ClientCall[T]],
 ) -> Callable[Concatenate[AsyncCallRunner, P], Coroutine[Any, Any, T]]:
 
@@ -69,7 +65,7 @@ def async_unary_method(
     return method
 
 
-def listing_method(operation: Callable[P, Listing[T]]) -> Callable[Concatenate[CallRunner, P], ResultStream[T]]:
+def listing_method[**P, T](operation: Callable[P, Listing[T]]) -> Callable[Concatenate[CallRunner, P], ResultStream[T]]:
     """Create a method that iterates over the items of a listing, page by page."""
 
     @_copy_signature(operation)
@@ -82,7 +78,7 @@ def listing_method(operation: Callable[P, Listing[T]]) -> Callable[Concatenate[C
     return method
 
 
-def async_listing_method(
+def async_listing_method[**P, T](
     operation: Callable[P, Listing[T]],
 ) -> Callable[Concatenate[AsyncCallRunner, P], AsyncResultStream[T]]:
 
@@ -93,7 +89,7 @@ def async_listing_method(
     return method
 
 
-def collecting_method(
+def collecting_method[**P, T, R](
     operation: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
 ) -> Callable[Concatenate[CallRunner, P], R]:
     """Create a method that collects all items of a listing."""
@@ -105,7 +101,7 @@ def collecting_method(
     return method
 
 
-def async_collecting_method(
+def async_collecting_method[**P, T, R](
     operation: Callable[P, Listing[T]], into: Callable[[Iterable[T]], R]
 ) -> Callable[Concatenate[AsyncCallRunner, P], Coroutine[Any, Any, R]]:
 
@@ -122,7 +118,7 @@ def async_collecting_method(
     return method
 
 
-def stream_method(operation: Callable[P, Stream[T]]) -> Callable[Concatenate[StreamRunner, P], ResultStream[T]]:
+def stream_method[**P, T](operation: Callable[P, Stream[T]]) -> Callable[Concatenate[StreamRunner, P], ResultStream[T]]:
 
     @_copy_signature(operation)
     def method(self: StreamRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
@@ -133,7 +129,7 @@ def stream_method(operation: Callable[P, Stream[T]]) -> Callable[Concatenate[Str
     return method
 
 
-def async_stream_method(
+def async_stream_method[**P, T](
     operation: Callable[P, Stream[T]],
 ) -> Callable[Concatenate[AsyncStreamRunner, P], AsyncResultStream[T]]:
 
@@ -146,17 +142,17 @@ def async_stream_method(
     return method
 
 
-def iter_batches(
-    events: Generator[T, None, None], convert: Callable[[T], list[R]], *ends: type[Exception]
-) -> Generator[list[R], None, None]:
+def iter_batches[T, R](
+    events: Generator[T], convert: Callable[[T], list[R]], *ends: type[Exception]
+) -> Generator[list[R]]:
     """Convert each event of a stream into a list of items. The exceptions in `ends` finish the stream normally."""
     with suppress(*ends), closing(events):
         yield from map(convert, events)
 
 
-async def iter_batches_async(
-    events: AsyncGenerator[T, None], convert: Callable[[T], list[R]], *ends: type[Exception]
-) -> AsyncGenerator[list[R], None]:
+async def iter_batches_async[T, R](
+    events: AsyncGenerator[T], convert: Callable[[T], list[R]], *ends: type[Exception]
+) -> AsyncGenerator[list[R]]:
     with suppress(*ends):
         async with aclosing(events):
             async for event in events:
@@ -168,11 +164,11 @@ def _in_chunks(stream: Stream[Any]) -> Stream[Any]:
     return replace(stream, read_batch=stream.read_snapshot)
 
 
-def _as_list(event: T | SnapshotEvents[T]) -> list[T]:
+def _as_list[T](event: T | SnapshotEvents[T]) -> list[T]:
     return event if isinstance(event, SnapshotEvents) else [event]
 
 
-def _build_call(method: Callable[..., object], operation: Callable[..., T], args: Any, kwargs: Any) -> T:
+def _build_call[T](method: Callable[..., object], operation: Callable[..., T], args: Any, kwargs: Any) -> T:
     """Call an operation with a method's arguments. A TypeError names the method and lists its parameters."""
     try:
         return operation(*args, **kwargs)
@@ -185,7 +181,7 @@ def _build_call(method: Callable[..., object], operation: Callable[..., T], args
         raise
 
 
-def _copy_signature(operation: Callable[..., Any]) -> Callable[[T], T]:
+def _copy_signature[T](operation: Callable[..., Any]) -> Callable[[T], T]:
     """Return a decorator that copies an operation's docstring and signature to its method, for `help()` and editors."""
 
     def dress(method: T) -> T:

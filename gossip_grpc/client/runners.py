@@ -3,38 +3,36 @@
 from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Generator
-from typing import Protocol, TypeVar
+from typing import Protocol
 
 from gossip_grpc.client.calls import CancelToken, ClientCall, Listing, Stream
-
-T = TypeVar("T")
 
 
 class CallRunner(Protocol):
     """Executes unary operations in the calling thread."""
 
-    def run(self, call: ClientCall[T], /) -> T:
+    def run[T](self, call: ClientCall[T], /) -> T:
         """Execute one call."""
 
 
 class AsyncCallRunner(Protocol):
     """Executes unary operations with asyncio."""
 
-    async def run(self, call: ClientCall[T], /) -> T:
+    async def run[T](self, call: ClientCall[T], /) -> T:
         """Execute one call."""
 
 
 class StreamRunner(Protocol):
     """Executes streaming operations in the thread that reads them."""
 
-    def stream(self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T, None, None]:
+    def stream[T](self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T]:
         """Execute one stream. Another thread can cancel it through `ending`."""
 
 
 class AsyncStreamRunner(Protocol):
     """Executes streaming operations with asyncio."""
 
-    def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
+    def stream[T](self, stream: Stream[T], /) -> AsyncGenerator[T]:
         """Execute one stream."""
 
 
@@ -46,7 +44,7 @@ class AsyncRunner(AsyncCallRunner, AsyncStreamRunner, Protocol):
     """Executes unary and streaming calls with asyncio."""
 
 
-def iter_pages(runner: CallRunner, listing: Listing[T]) -> Generator[list[T], None, None]:
+def iter_pages[T](runner: CallRunner, listing: Listing[T]) -> Generator[list[T]]:
     """Fetch the pages of a listing, each when it is needed."""
     token = ""
     while True:
@@ -56,7 +54,7 @@ def iter_pages(runner: CallRunner, listing: Listing[T]) -> Generator[list[T], No
             return
 
 
-async def iter_pages_async(runner: AsyncCallRunner, listing: Listing[T]) -> AsyncGenerator[list[T], None]:
+async def iter_pages_async[T](runner: AsyncCallRunner, listing: Listing[T]) -> AsyncGenerator[list[T]]:
     """The asyncio form of `iter_pages`."""
     token = ""
     while True:

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import re
 from collections.abc import Iterable, Mapping
-from typing import TypeAlias
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall, RequestStream
@@ -24,7 +23,7 @@ MAX_CALL_BYTES = 1_000_000
 
 _INDEX = re.compile(r"entries\[(\d+)\]")
 
-Entries: TypeAlias = Mapping[str, Value | Json] | Iterable[tuple[str, Value | Json] | Item]
+type Entries = Mapping[str, Value | Json] | Iterable[tuple[str, Value | Json] | Item]
 """The entries that `put_many` accepts: a mapping, or an iterable of pairs or `Item`s."""
 
 

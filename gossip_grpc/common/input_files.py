@@ -98,7 +98,9 @@ def parse_toml(path: str, text: str) -> dict[str, Any]:
         problem = error.msg + describe_character(error.doc, error.pos)
         is_escape = "\\" in problem or "hex value" in problem
         advice = "put a path with backslashes in single quotes" if is_escape else _ADVICE
-        raise ConfigError(f"{path}, line {error.lineno}, column {error.colno}: is not valid TOML ({problem}); {advice}") from None
+        raise ConfigError(
+            f"{path}, line {error.lineno}, column {error.colno}: is not valid TOML ({problem}); {advice}"
+        ) from None
     except ValueError as error:  # an integer has too many digits
         raise ConfigError(f"{path}: is not valid TOML ({error}); {_ADVICE}") from None
     if _measure_depth(found) > _MAX_TOML_DEPTH:  # dotted keys in inline tables multiply it, without any recursion

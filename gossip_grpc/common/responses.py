@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import aclosing
 from functools import cache
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
@@ -51,8 +51,6 @@ REASON = "gossip-reason"
 DEPARTED_SECONDS = 60.0
 """Seconds after which a member that has left gracefully is no longer shown or counted."""
 
-T = TypeVar("T")
-
 
 @cache
 def empty(kind: Any) -> Message:
@@ -72,11 +70,11 @@ def is_empty(response: Any) -> bool:
     return bool(response == empty(kind))
 
 
-def reading(call: AsyncIterable[T]) -> aclosing[AsyncGenerator[T, None]]:
+def reading[T](call: AsyncIterable[T]) -> aclosing[AsyncGenerator[T]]:
     """Return a context manager that yields the iterator of a call's responses, and closes it on exit.
 
     A call and its iterator form a reference cycle until the iterator is closed, so an abandoned call would survive
     until the next garbage collection. While the call exists, gRPC keeps reconnecting to its address, even if the
     channel is closed.
     """
-    return aclosing(cast("AsyncGenerator[T, None]", aiter(call)))
+    return aclosing(cast("AsyncGenerator[T]", aiter(call)))

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Hashable, Iterable
 from operator import attrgetter
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 MAX_EXACT_DOTS = 4
 """Maximum individual writes in a client's token. Each adds about 30 bytes and a microsecond to every call."""
@@ -48,12 +48,12 @@ class EventRange(NamedTuple):
         return f"{self.origin}:events:{self.first}-{self.last}"
 
 
-W = TypeVar("W", bound=WriteId)
-
 _sequence = attrgetter("sequence")
 
 
-def join(dots: Iterable[W], complete: Iterable[W], exact: int = MAX_EXACT_DOTS) -> tuple[tuple[W, ...], tuple[W, ...]]:
+def join[W: WriteId](
+    dots: Iterable[W], complete: Iterable[W], exact: int = MAX_EXACT_DOTS
+) -> tuple[tuple[W, ...], tuple[W, ...]]:
     """Return a compact token that requires all of these writes: its dots, and one complete entry per origin.
 
     Args:

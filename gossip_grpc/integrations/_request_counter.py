@@ -8,7 +8,7 @@ import time
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import ClassVar, NamedTuple, TypeAlias
+from typing import ClassVar, NamedTuple
 
 from gossip_grpc.client import Limiter, LimitResult
 from gossip_grpc.integrations._request_rates import REMAINING_HEADER, RESET_HEADER, RequestRate
@@ -19,8 +19,8 @@ _IDENTIFYING_HEADER = re.compile("auth|cookie|key|token|session|user|tenant|clie
 
 _MAX_REMEMBERED_WAITS = 4096
 
-ReadHeader: TypeAlias = Callable[[str], str | None]
-_CountHit: TypeAlias = Callable[[RequestRate, str, bool, float | None], LimitResult]
+type ReadHeader = Callable[[str], str | None]
+type _CountHit = Callable[[RequestRate, str, bool, float | None], LimitResult]
 
 
 class RequestSummary(NamedTuple):

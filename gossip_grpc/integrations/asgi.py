@@ -8,7 +8,7 @@ import logging
 import traceback
 from collections.abc import Awaitable, Callable, Iterable, MutableMapping
 from functools import partial, wraps
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from gossip_grpc import AsyncClient, BlockingNode, Client, Node
 from gossip_grpc.client.limiter.engine import OutagePolicy
@@ -18,16 +18,15 @@ from gossip_grpc.integrations import http_limits
 
 __all__ = ["RateLimitMiddleware"]
 
-_Scope: TypeAlias = MutableMapping[str, Any]
-_Message: TypeAlias = MutableMapping[str, Any]
-_Receive: TypeAlias = Callable[[], Awaitable[_Message]]
-_Send: TypeAlias = Callable[[_Message], Awaitable[None]]
-_Init = TypeVar("_Init", bound=Callable[..., None])
+type _Scope = MutableMapping[str, Any]
+type _Message = MutableMapping[str, Any]
+type _Receive = Callable[[], Awaitable[_Message]]
+type _Send = Callable[[_Message], Awaitable[None]]
 
 _log = logging.getLogger("gossip_grpc.limiter")
 
 
-def _defer_errors_to_startup(init: _Init) -> _Init:
+def _defer_errors_to_startup[Init: Callable[..., None]](init: Init) -> Init:
     """Keep an invalid argument's error for the startup event, if Starlette is creating the middleware.
 
     It does so inside the lifespan call. A server takes an exception there to mean that the application has no
@@ -44,7 +43,7 @@ def _defer_errors_to_startup(init: _Init) -> _Init:
                 raise
             self._startup_error = error
 
-    return cast("_Init", guarded)
+    return cast("Init", guarded)
 
 
 class RateLimitMiddleware:

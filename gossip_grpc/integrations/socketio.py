@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 from gossip_grpc import (
     AsyncClient,
@@ -67,7 +67,6 @@ READ_TIMEOUT = 1.0
 
 MAX_CHANNEL_BYTES = 500
 
-T = TypeVar("T")
 
 _OUTAGE_ERRORS = (UnavailableError, DeadlineError)
 """A server retries a message after these."""
@@ -283,13 +282,13 @@ class GossipManager(PubSubManager):
         except SessionLostError:  # concerns earlier writes of a shared client, and nothing was published
             self._call_blocking(partial(self._events.cluster.run, call))
 
-    def _call_blocking(self, function: Callable[[], T]) -> T:
+    def _call_blocking[T](self, function: Callable[[], T]) -> T:
         """Call a function that blocks its thread. python-socketio uses green threads even if nothing is patched."""
         if threading.get_ident() != self._hub_thread:
             return function()
         return call_in_thread_pool(function, is_gevent=self.server.async_mode != "eventlet")
 
-    def _wait_for(self, read: Callable[[float], T]) -> T:
+    def _wait_for[T](self, read: Callable[[float], T]) -> T:
         while True:
             with suppress(TimeoutError):
                 return self._call_blocking(partial(read, READ_TIMEOUT))

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 import pytest
@@ -34,8 +34,6 @@ from tests.support.nodes import wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 from tests.support.timing import CALL_TIMEOUT
-
-T = TypeVar("T")
 
 Code = grpc.StatusCode
 LOST = Fault(Code.UNAVAILABLE, "Socket closed")
@@ -321,7 +319,7 @@ class Watched:
         return script
 
 
-def scripted(events: Iterable[T]) -> Iterator[T]:
+def scripted[T](events: Iterable[T]) -> Iterator[T]:
     """Yield a stream's events until its script ends."""
     with pytest.raises(GossipError, match="the script is over"):
         yield from events
@@ -537,7 +535,7 @@ async def test_the_asyncio_client_resumes_in_the_same_way(two: list[FakeNode]) -
         [shown("b", "t2"), Fault(Code.UNAVAILABLE, "gone", "NOT_READY")],
     )
     async with AsyncClient([node.address for node in two], shuffle=False) as client:
-        events: AsyncGenerator[Any, None] = client.kv.watch()
+        events: AsyncGenerator[Any] = client.kv.watch()
         found = [(await anext(events)).kind for _ in range(5)]
         await events.aclose()
     assert found == ["snapshot", "reset", "snapshot", "current", "put"]

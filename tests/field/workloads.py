@@ -359,7 +359,7 @@ class ServiceResolver:
         try:
             async with asyncio.timeout(SINGLE_NODE_TIMEOUT):
                 ports = frozenset(await way(self._world.addresses[node]))
-        except (GossipError, OSError, EOFError, TimeoutError):
+        except GossipError, OSError, EOFError, TimeoutError:
             return
         self._world.history.listings.append(Listing(node, way.__name__[1:], begun, now(), ports))
 

@@ -19,7 +19,7 @@ import threading
 import time
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 from grpc_health.v1 import health_pb2, health_pb2_grpc
@@ -103,10 +103,7 @@ def node(name: str, *flags: str) -> Iterator[Node]:
         started.close()
 
 
-T = TypeVar("T")
-
-
-def wait(what: str, look: Callable[[], T | None]) -> T:
+def wait[T](what: str, look: Callable[[], T | None]) -> T:
     until = time.monotonic() + WAIT_TIMEOUT
     while time.monotonic() < until:
         if (found := look()) is not None:

@@ -10,7 +10,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator
 from contextlib import AsyncExitStack, asynccontextmanager, contextmanager
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from unittest.mock import patch
 
 import pytest
@@ -23,8 +23,6 @@ from gossip_grpc.node.storage import schema
 from gossip_grpc.process.config import Config
 from tests.support.processes import DEADLINE
 from tests.support.settling import is_settled, wait_until_settled
-
-T = TypeVar("T")
 
 
 def config(node_id: str = "a", *join: Node, **settings: Any) -> Config:
@@ -140,13 +138,13 @@ def wait_until(condition: Callable[[], object]) -> None:
         time.sleep(0.01)
 
 
-async def take(stream: AsyncGenerator[T, None], count: int) -> list[T]:
+async def take[T](stream: AsyncGenerator[T], count: int) -> list[T]:
     """The next items of a stream."""
     async with asyncio.timeout(DEADLINE):
         return [await anext(stream) for _ in range(count)]
 
 
-async def read_into(found: list[T], stream: AsyncGenerator[T, None]) -> None:
+async def read_into[T](found: list[T], stream: AsyncGenerator[T]) -> None:
     """Append all items of a stream to `found`, even if the stream ends with an error."""
     async with asyncio.timeout(DEADLINE):
         async for item in stream:

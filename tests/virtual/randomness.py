@@ -51,6 +51,6 @@ def _list_classes():
         for found in pkgutil.walk_packages(package.__path__, f"{package.__name__}."):
             try:
                 members = vars(import_module(found.name)).values()
-            except (ImportError, ConfigError):  # it needs an extra
+            except ImportError, ConfigError:  # it needs an extra
                 continue
             yield from (one for one in members if isinstance(one, type) and one.__module__ == found.name)

@@ -62,7 +62,7 @@ class Nodes:
             await self.clients.pop(name).close()
 
 
-async def counted(client: AsyncClient, prefix: str) -> AsyncGenerator[str, None]:
+async def counted(client: AsyncClient, prefix: str) -> AsyncGenerator[str]:
     """Yield each node that has a counter under `prefix`, as the counters change."""
     async with aclosing(client.counter.watch(prefix)) as events:
         async for event in events:

@@ -8,7 +8,7 @@ from collections.abc import AsyncGenerator
 from contextlib import ExitStack
 from copy import copy
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -27,8 +27,6 @@ from gossip_grpc.common.responses import reading
 from gossip_grpc.errors import GossipError
 from gossip_grpc.process.runtime.fork_safety import use_asyncio
 from gossip_grpc.process.runtime.process import ProcessLocal
-
-T = TypeVar("T")
 
 
 class AsyncDispatcher(BaseDispatcher):
@@ -54,7 +52,7 @@ class AsyncDispatcher(BaseDispatcher):
                     await ended.close()
         return pools[loop]
 
-    async def run_call(self, call: ClientCall[T], seconds_in_all: float) -> T:
+    async def run_call[T](self, call: ClientCall[T], seconds_in_all: float) -> T:
         """Execute a unary call, with retries and failover."""
         pool, monitor = await self._get_pool(), self.monitors.get()
         monitor.on_call(pool)
@@ -89,7 +87,7 @@ class AsyncDispatcher(BaseDispatcher):
         deadline = time.monotonic() + seconds
         try:
             return await call.method(connection.stubs)(call.request_for_attempt(), timeout=seconds)
-        except (asyncio.CancelledError, grpc.aio.UsageError):
+        except asyncio.CancelledError, grpc.aio.UsageError:
             if _is_task_cancelled():
                 raise
             self.connector.check_open()
@@ -101,7 +99,7 @@ class AsyncDispatcher(BaseDispatcher):
         code = grpc.StatusCode.DEADLINE_EXCEEDED if time.monotonic() >= deadline else grpc.StatusCode.UNAVAILABLE
         raise PipelineRpcError(code, "the upload was interrupted")
 
-    async def run_stream(self, stream: Stream[T], seconds_to_connect: float) -> AsyncGenerator[T, None]:
+    async def run_stream[T](self, stream: Stream[T], seconds_to_connect: float) -> AsyncGenerator[T]:
         """Execute a stream, and resume it until the generator is closed."""
         pool, cluster = await self._get_pool(), self.connector.cluster
         with self._track_stream(stream, seconds_to_connect) as resumable, pool.count_stream(), ExitStack() as permit:

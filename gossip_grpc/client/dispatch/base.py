@@ -7,7 +7,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, TypeAlias, TypeVar
+from typing import TYPE_CHECKING, Any
 from uuid import uuid4
 
 import grpc
@@ -32,11 +32,10 @@ from gossip_grpc.process.runtime.process import ProcessLocal
 if TYPE_CHECKING:
     from gossip_grpc.client.streaming.streams import ResumableStream
 
-T = TypeVar("T")
 
 _WaitRequest = cluster_pb2.ClusterServiceWaitForCopiesRequest
 
-RetryState: TypeAlias = "Attempts | ResumableStream[Any]"
+type RetryState = "Attempts | ResumableStream[Any]"
 
 
 class BaseDispatcher(ABC):
@@ -102,7 +101,7 @@ class BaseDispatcher(ABC):
         )
 
     @contextmanager
-    def _track_stream(self, stream: Stream[T], timeout: float) -> Iterator[ResumableStream[T]]:
+    def _track_stream[T](self, stream: Stream[T], timeout: float) -> Iterator[ResumableStream[T]]:
         """Count a stream while it is open, and enforce the limit on streams per client."""
         counted = self._streams.get()
         if len(counted) >= connections.MAX_STREAMS and not stream.replaces:
@@ -145,7 +144,7 @@ class BaseDispatcher(ABC):
             else:
                 opened.overlap.cancel()
 
-    def _read_response(self, call: ClientCall[T], response: Any) -> T:
+    def _read_response[T](self, call: ClientCall[T], response: Any) -> T:
         result = call.read(response)
         if call.token is not None:
             token = call.token(response, result)

@@ -8,7 +8,7 @@ import time
 from collections.abc import Callable, Generator
 from contextlib import closing, suppress
 from functools import partial
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 from weakref import WeakKeyDictionary
 
 import grpc
@@ -30,7 +30,6 @@ from gossip_grpc.process.runtime.process import ProcessLocal, call_at_normal_exi
 if TYPE_CHECKING:
     from gossip_grpc.client.streaming.streams import ResumableStream
 
-T = TypeVar("T")
 
 _dispatchers: WeakKeyDictionary[BlockingDispatcher, None] = WeakKeyDictionary()
 """Unlike a `WeakSet`, this can be listed while another thread adds to it."""
@@ -58,7 +57,7 @@ class BlockingDispatcher(BaseDispatcher):
         """Return the one pool of this process."""
         return [self._pools.get()]
 
-    def run_call(self, call: ClientCall[T], timeout: float) -> T:
+    def run_call[T](self, call: ClientCall[T], timeout: float) -> T:
         """Execute a unary call, with retries and failover."""
         if isinstance(call.request, RequestStream):
             use_threads("put_many")
@@ -72,7 +71,7 @@ class BlockingDispatcher(BaseDispatcher):
         monitor.on_call(pool)
         return self._make_attempts(pool, monitor, call, timeout)
 
-    def _make_attempts(self, pool: BlockingPool, monitor: NodeMonitor, call: ClientCall[T], timeout: float) -> T:
+    def _make_attempts[T](self, pool: BlockingPool, monitor: NodeMonitor, call: ClientCall[T], timeout: float) -> T:
         attempts, gate = self._new_attempts(call, timeout, monitor), monitor.gate
         try:
             while True:
@@ -100,7 +99,7 @@ class BlockingDispatcher(BaseDispatcher):
         finally:
             gate.open_calls.discard(attempts)
 
-    def run_stream(self, stream: Stream[T], timeout: float, ending: CancelToken) -> Generator[T, None, None]:
+    def run_stream[T](self, stream: Stream[T], timeout: float, ending: CancelToken) -> Generator[T]:
         """Execute a stream, and resume it until the generator is closed or `ending` is cancelled."""
         use_threads("a stream, such as a watch, a mirror or a registration,")
         pool, process = self._pools.get(), current_process()
@@ -131,7 +130,7 @@ class BlockingDispatcher(BaseDispatcher):
                         keep_inherited(call)
                     del opened, connection  # a discarded channel keeps dialling until it can be closed
 
-    def _read_events(
+    def _read_events[T](
         self, pool: BlockingPool, connection: Connection, resumable: ResumableStream[T], call: Any
     ) -> Generator[T, None, bool]:
         """Yield the events of one call. Returns True at its end, and False if it must be reopened at another pace."""

@@ -6,7 +6,7 @@
 from __future__ import annotations
 
 import time
-from typing import Literal, TypeAlias, get_args
+from typing import Literal, get_args
 
 from gossip_grpc.client.limiter.backend import BackendOptions, BackendSource, LimiterClosedError, NestedCallError
 from gossip_grpc.client.limiter.outage import OutageState

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from typing import TypeVar
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
@@ -42,8 +41,6 @@ from gossip_grpc.client.results.status import (
     ZoneStatus,
 )
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
-
-T = TypeVar("T")
 
 _read_phase = enum_reader(cluster_pb2.MonitorPhase, MonitorPhase)
 
@@ -185,7 +182,7 @@ def backup_with_size() -> Stream[tuple[bytes, int]]:
     return _backup_stream(lambda response: (response.data, response.total_bytes))
 
 
-def _backup_stream(read: Callable[[cluster_pb2.ClusterServiceBackupResponse], T]) -> Stream[T]:
+def _backup_stream[T](read: Callable[[cluster_pb2.ClusterServiceBackupResponse], T]) -> Stream[T]:
     return Stream(lambda stubs: stubs.cluster.Backup, cluster_pb2.ClusterServiceBackupRequest(), read)
 
 

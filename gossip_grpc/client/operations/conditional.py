@@ -6,7 +6,7 @@ import re
 import time
 from collections.abc import Iterable, Mapping
 from datetime import timedelta
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall, unary_call
@@ -15,7 +15,7 @@ from gossip_grpc.client.operations.kv import read_entry
 from gossip_grpc.client.results import Applied, Dot, Entry, Item, Json, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
 
-Expected: TypeAlias = Entry | Dot | str | None
+type Expected = Entry | Dot | str | None
 """The write that a key must have: an entry, or its `dot`, or that as text. None if the key must be absent."""
 
 _DOT = re.compile(r"([^/]+)/([0-9]{1,19}):([0-9]{1,19})", re.ASCII)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from datetime import timedelta
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -34,8 +34,6 @@ from gossip_grpc.client.results import (
     Value,
 )
 from gossip_grpc.gen.gossip.v1 import set_pb2
-
-T = TypeVar("T")
 
 _read_set_kind = enum_reader(set_pb2.SetEventKind, SetEventKind)
 _read_set_change_reason = enum_reader(set_pb2.SetChangeReason, SetEventKind)
@@ -78,7 +76,7 @@ def has_elements(key: str, *elements: Value, timeout: float | None = None) -> Cl
     return _check_elements(checked.add_elements(request, elements), list, timeout)
 
 
-def _check_elements(
+def _check_elements[T](
     request: set_pb2.SetServiceContainsRequest, read: Callable[[Sequence[bool]], T], timeout: float | None
 ) -> ClientCall[T]:
     return unary_call(

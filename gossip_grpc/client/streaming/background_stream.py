@@ -15,7 +15,7 @@ from concurrent.futures import wait as wait_for_futures
 from contextlib import aclosing, suppress
 from contextvars import ContextVar
 from dataclasses import replace
-from typing import Generic, NoReturn, Self, TypeAlias, TypeVar
+from typing import NoReturn, Self
 
 from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import CancelToken, Stream, StreamHealth
@@ -42,16 +42,15 @@ CONNECTING = "no node has responded yet"
 CLOSED = "it is closed"
 """Values of `problem` before the stream has started, and after it is closed."""
 
-T = TypeVar("T")
 
-_Started: TypeAlias = "Future[None] | asyncio.Future[None]"
+type _Started = "Future[None] | asyncio.Future[None]"
 """Completes when the stream first works, or first fails."""
 
 _WORKER_TASK: ContextVar[object] = ContextVar("holder", default=None)
 """The task that keeps a stream open. Tasks that its callbacks create inherit it, as with `asyncio.wait_for`."""
 
 
-class BaseBackgroundStream(Generic[T]):
+class BaseBackgroundStream[T]:
     """The state and the retry policy shared by blocking and asyncio background streams."""
 
     def __init__(self, description: str) -> None:
@@ -129,7 +128,7 @@ class BaseBackgroundStream(Generic[T]):
         return DeadlineError(f"no node has started the stream within {START_TIMEOUT:g} s: {self._description}")
 
 
-class AsyncBackgroundStream(BaseBackgroundStream[T]):
+class AsyncBackgroundStream[T](BaseBackgroundStream[T]):
     """A stream that a task keeps open inside `async with`."""
 
     def __init__(self, client: AsyncStreamRunner, description: str) -> None:
@@ -253,7 +252,7 @@ class AsyncBackgroundStream(BaseBackgroundStream[T]):
         await self.close()
 
 
-class BackgroundStream(BaseBackgroundStream[T]):
+class BackgroundStream[T](BaseBackgroundStream[T]):
     """A stream that a dedicated thread keeps open until `close` or the end of a `with` block."""
 
     def __init__(self, client: StreamRunner, description: str) -> None:

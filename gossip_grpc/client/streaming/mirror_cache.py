@@ -18,7 +18,6 @@ from collections.abc import Callable
 from contextlib import suppress
 from hashlib import sha256
 from pathlib import Path
-from typing import TypeAlias
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import CancelToken
@@ -38,7 +37,7 @@ FLUSH_TIMEOUT = 5.0
 
 CACHE_FORMAT = 1
 
-Contents: TypeAlias = tuple[dict[str, Value], dict[str, float]]
+type Contents = tuple[dict[str, Value], dict[str, float]]
 """The values, and the Unix times at which some of them expire."""
 
 

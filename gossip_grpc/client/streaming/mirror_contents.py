@@ -17,7 +17,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import contextmanager
 from math import inf
 from sys import intern
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from gossip_grpc.client.calls import RequestStream
 from gossip_grpc.client.operations.fields import read_dot, read_seconds, read_time, read_value
@@ -40,7 +40,7 @@ class KeyVersion(NamedTuple):
     clock: int
 
 
-_FlatVersion: TypeAlias = tuple[str, int, int, int]
+type _FlatVersion = tuple[str, int, int, int]
 """A `KeyVersion` as node ID, generation, sequence and clock. The garbage collector stops scanning a plain tuple."""
 
 

@@ -12,7 +12,7 @@ from collections.abc import Callable, ItemsView, Iterable, Iterator, Mapping, Va
 from concurrent import futures
 from dataclasses import replace
 from functools import partial
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from gossip_grpc.client.arguments import invalid_argument
 from gossip_grpc.client.calls import ClientCall, Stream
@@ -41,10 +41,10 @@ from gossip_grpc.errors import UnavailableError
 from gossip_grpc.process.runtime.green_threads import enable_gevent
 from gossip_grpc.process.runtime.process import Process, current_process, on_fork
 
-OnChange: TypeAlias = Callable[[str, Value | None], object]
+type OnChange = Callable[[str, Value | None], object]
 """A callback that receives a key and its new value, or None if the key was removed."""
 
-OnBatch: TypeAlias = Callable[[dict[str, Value | None]], object]
+type OnBatch = Callable[[dict[str, Value | None]], object]
 """A callback that receives all keys that have changed together, with their new values as in `OnChange`."""
 
 FORK_SNAPSHOT_TIMEOUT = 5.0
@@ -53,11 +53,10 @@ FORK_SNAPSHOT_TIMEOUT = 5.0
 CACHED_START_WAIT = 1.0
 """Default seconds for which a mirror with a cache file waits for its first snapshot."""
 
-CachePath: TypeAlias = str | os.PathLike[str] | None
+type CachePath = str | os.PathLike[str] | None
 
-_WatchItem: TypeAlias = KeyValueEvent | SnapshotChunk
+type _WatchItem = KeyValueEvent | SnapshotChunk
 
-T = TypeVar("T")
 
 _NO_DEFAULT: Any = object()
 
@@ -69,7 +68,7 @@ on_fork(before=lambda: _forked_at.update({current_process(): time.monotonic()}))
 class OpenMirrors(set["_BaseMirror"]):
     """The open mirrors of one client or node, which must reflect its acknowledged writes."""
 
-    def track_writes(self, call: ClientCall[T]) -> tuple[ClientCall[T], Callable[[], None]]:
+    def track_writes[T](self, call: ClientCall[T]) -> tuple[ClientCall[T], Callable[[], None]]:
         """Return a call to execute instead, and a function that applies its writes to the mirrors on success."""
         responses: list[object] = []
 
@@ -324,7 +323,7 @@ class AsyncMirror(_BaseMirror, AsyncBackgroundStream[_WatchItem]):
                 result = call()
                 if inspect.isawaitable(result) and not asyncio.isfuture(result):  # a task or future runs on its own
                     await result
-            except (KeyboardInterrupt, SystemExit, GeneratorExit):  # these end the event loop
+            except KeyboardInterrupt, SystemExit, GeneratorExit:  # these end the event loop
                 raise
             except BaseException:  # an application error must not stop the mirror
                 if (task := asyncio.current_task()) is not None and task.cancelling():
@@ -407,7 +406,7 @@ def _report_callback_error(message: str) -> None:
     log_visibly(logging.ERROR, "%s", message, error=sys.exception())
 
 
-def _checked_callback(name: str, given: T | None, count: int, arguments: str) -> T | None:
+def _checked_callback[T](name: str, given: T | None, count: int, arguments: str) -> T | None:
     if given is None:
         return None
     if not callable(given):

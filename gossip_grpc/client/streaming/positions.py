@@ -12,7 +12,7 @@ from __future__ import annotations
 
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
@@ -29,10 +29,8 @@ MAX_ORIGINS = 10_000
 MAX_RECENT_EVENTS = 20_000
 """Recent dots and request IDs kept for deduplication. A retried publish can reach two nodes, and get a dot at each."""
 
-T = TypeVar("T")
 
-
-class StreamPosition(Generic[T]):
+class StreamPosition[T]:
     """The position in one stream.
 
     Attributes:

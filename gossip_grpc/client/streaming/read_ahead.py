@@ -7,15 +7,12 @@ import threading
 from collections.abc import AsyncGenerator, Generator
 from contextlib import aclosing
 from queue import Queue
-from typing import TypeVar
 
 from gossip_grpc.client.calls import CancelToken, Stream
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 
-T = TypeVar("T")
 
-
-def read_ahead(client: StreamRunner, stream: Stream[T]) -> Generator[T, None, None]:
+def read_ahead[T](client: StreamRunner, stream: Stream[T]) -> Generator[T]:
     """Yield the items of a stream, which a thread buffers without a limit."""
     items: Queue[T | Exception | None] = Queue()
     ending = CancelToken()
@@ -39,7 +36,7 @@ def read_ahead(client: StreamRunner, stream: Stream[T]) -> Generator[T, None, No
         ending.cancel()
 
 
-async def read_ahead_async(client: AsyncStreamRunner, stream: Stream[T]) -> AsyncGenerator[T, None]:
+async def read_ahead_async[T](client: AsyncStreamRunner, stream: Stream[T]) -> AsyncGenerator[T]:
     """Yield the items of a stream, which a task buffers without a limit."""
     items: asyncio.Queue[T | None] = asyncio.Queue()
 

@@ -18,7 +18,7 @@ from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
 from types import AsyncGeneratorType
-from typing import Any, Generic, NoReturn, Self, TypeVar
+from typing import Any, NoReturn, Self
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import CancelToken
@@ -37,10 +37,8 @@ WORKER_IDLE_TIMEOUT = 1.0
 CLOSE_TIMEOUT = 0.5
 """Seconds that `close` waits for a worker thread, which may be in a backoff or in a call with its own deadline."""
 
-T = TypeVar("T")
 
-
-class _ReadBuffer(Generic[T]):
+class _ReadBuffer[T]:
     """The state that readers and the worker share. It has no lock, because a signal handler may close the stream.
 
     Attributes:
@@ -109,10 +107,10 @@ class _ReadBuffer(Generic[T]):
             raise self.error
 
 
-class _ThreadBuffer(_ReadBuffer[T]):
+class _ThreadBuffer[T](_ReadBuffer[T]):
     """Advances a blocking source in a thread."""
 
-    def __init__(self, source: Generator[Iterable[T], None, None], ending: CancelToken, *, is_listing: bool) -> None:
+    def __init__(self, source: Generator[Iterable[T]], ending: CancelToken, *, is_listing: bool) -> None:
         super().__init__(is_listing=is_listing)
         self._source = source
         self._ending = ending
@@ -163,7 +161,7 @@ class _ThreadBuffer(_ReadBuffer[T]):
             threading.Thread(
                 target=copy_context().run, args=[self._run_worker], name="gossip-grpc stream", daemon=True
             ).start()
-        except (GossipError, RuntimeError):
+        except GossipError, RuntimeError:
             # Threads are green, or the interpreter is shutting down. Listings work without a thread.
             self._fetch_batch()
 
@@ -207,7 +205,7 @@ class _ThreadBuffer(_ReadBuffer[T]):
         self._released.cancel()
 
 
-class ResultStream(Generator[T, None, None]):
+class ResultStream[T](Generator[T]):
     """The iterator that watches, subscriptions and listings return. Loop over it, or call `read` with a timeout.
 
     The stream connects on the first read. A read that times out or is interrupted loses nothing, and the next read
@@ -216,9 +214,7 @@ class ResultStream(Generator[T, None, None]):
     As a context manager, it waits until a watch or subscription is live, and closes the stream on exit.
     """
 
-    def __init__(
-        self, source: Generator[Iterable[T], None, None], ending: CancelToken, *, is_listing: bool = False
-    ) -> None:
+    def __init__(self, source: Generator[Iterable[T]], ending: CancelToken, *, is_listing: bool = False) -> None:
         self._buffer = _ThreadBuffer(source, ending, is_listing=is_listing)
 
     def read(self, timeout: float | None = None) -> T:
@@ -298,10 +294,10 @@ class ResultStream(Generator[T, None, None]):
             self._buffer.close(wait=False)
 
 
-class _TaskBuffer(_ReadBuffer[T]):
+class _TaskBuffer[T](_ReadBuffer[T]):
     """Advances an asynchronous source in a task."""
 
-    def __init__(self, source: AsyncGenerator[Iterable[T], None], *, is_listing: bool) -> None:
+    def __init__(self, source: AsyncGenerator[Iterable[T]], *, is_listing: bool) -> None:
         super().__init__(is_listing=is_listing)
         self._source = source
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -372,7 +368,7 @@ class _TaskBuffer(_ReadBuffer[T]):
             raise
 
 
-class AsyncResultStream(AsyncGenerator[T, None]):
+class AsyncResultStream[T](AsyncGenerator[T]):
     """The async iterator that watches, subscriptions and listings return. Use `async for`, or `read`.
 
     The stream connects on the first read. A read that times out or is cancelled loses nothing, and the next read
@@ -381,7 +377,7 @@ class AsyncResultStream(AsyncGenerator[T, None]):
     As an async context manager, it waits until a watch or subscription is live, and closes the stream on exit.
     """
 
-    def __init__(self, source: AsyncGenerator[Iterable[T], None], *, is_listing: bool = False) -> None:
+    def __init__(self, source: AsyncGenerator[Iterable[T]], *, is_listing: bool = False) -> None:
         self._buffer = _TaskBuffer(source, is_listing=is_listing)
 
     # Frameworks detect a stream with `inspect.isasyncgen`.

@@ -10,7 +10,7 @@ import asyncio
 import time
 from collections.abc import Callable
 from dataclasses import replace
-from typing import TYPE_CHECKING, TypeAlias
+from typing import TYPE_CHECKING
 from uuid import uuid4
 
 from gossip_grpc.client import arguments as checked
@@ -36,7 +36,7 @@ DEREGISTERED = "the instance was deregistered"
 INHERITED = "this registration belongs to the parent process; register in each worker, after the fork"
 """The `problem` of a registration in a forked child, which receives no more updates about it."""
 
-_HoldEvent: TypeAlias = tuple[Instance, Session, bool]
+type _HoldEvent = tuple[Instance, Session, bool]
 
 
 class _BaseRegistration(BaseBackgroundStream[_HoldEvent]):

@@ -47,7 +47,7 @@ class _Read:
 class ServiceWatch(ResultStream[InstanceList]):
     """Yields the current instances of a service whenever they differ from those that the reader has."""
 
-    def __init__(self, source: Generator[Iterable[InstanceList], None, None], ending: CancelToken) -> None:
+    def __init__(self, source: Generator[Iterable[InstanceList]], ending: CancelToken) -> None:
         super().__init__(source, ending)
         self._buffer.keep_only_latest()
         self._last = InstanceList()
@@ -67,7 +67,7 @@ class ServiceWatch(ResultStream[InstanceList]):
 class AsyncServiceWatch(AsyncResultStream[InstanceList]):
     """The asyncio form of `ServiceWatch`."""
 
-    def __init__(self, source: AsyncGenerator[Iterable[InstanceList], None]) -> None:
+    def __init__(self, source: AsyncGenerator[Iterable[InstanceList]]) -> None:
         super().__init__(source)
         self._buffer.keep_only_latest()
         self._last = InstanceList()

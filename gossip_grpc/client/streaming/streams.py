@@ -11,7 +11,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Iterator
-from typing import Any, Generic, TypeVar, cast
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
@@ -43,10 +43,8 @@ MAX_LOST_RESTARTS = 10
 _COMPACT_ENCODINGS = ("allow_batches", "allow_deltas")
 """Request fields that save the node CPU. An embedded node encodes nothing, so only clients set them."""
 
-T = TypeVar("T")
 
-
-class ResumableStream(Generic[T]):
+class ResumableStream[T]:
     """The state of one stream across all its connections.
 
     Args:

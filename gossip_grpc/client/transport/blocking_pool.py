@@ -8,7 +8,7 @@ from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -26,7 +26,6 @@ from gossip_grpc.process.security import Credentials, tls
 with suppress(ImportError):  # during gRPC's lazy import, a signal handler could see the module half loaded
     import_module(GRPC_CHANNEL_MODULE)
 
-T = TypeVar("T")
 
 INSIDE_GRPC = ContextVar("inside", default=False)
 """Whether this thread is inside a gRPC call, and so may hold its locks. Threads that the call starts inherit this."""
@@ -40,12 +39,12 @@ class BlockingPool(ConnectionPool):
         self._process = current_process()
         forks.track(self)
 
-    def start_call(self, method: Callable[..., T], request: Any, **options: Any) -> T:
+    def start_call[T](self, method: Callable[..., T], request: Any, **options: Any) -> T:
         """Make a unary call or open a stream. Forks in other threads wait for this."""
         with forks.guard_call():
             return self.enter_grpc(method, request, **options)
 
-    def enter_grpc(self, function: Callable[..., T], *args: Any, **options: Any) -> T:
+    def enter_grpc[T](self, function: Callable[..., T], *args: Any, **options: Any) -> T:
         """Call into gRPC with `INSIDE_GRPC` set, so that a re-entrant call can detect it."""
         context = copy_context()
         context.run(INSIDE_GRPC.set, True)
@@ -85,7 +84,7 @@ class BlockingPool(ConnectionPool):
             return bool(self.enter_grpc(read_state, False) == grpc.ChannelConnectivity.READY.value[0])
         return False
 
-    def invoke(self, function: Callable[[], T]) -> T:
+    def invoke[T](self, function: Callable[[], T]) -> T:
         """Call the function directly, since any thread may open a blocking channel."""
         return function()
 
@@ -109,7 +108,7 @@ class BlockingPool(ConnectionPool):
                     on_response(response)
             except grpc.RpcError as error:
                 on_end(error)
-            except (ClosedError, ValueError):  # the channel is closed
+            except ClosedError, ValueError:  # the channel is closed
                 on_end(None)
             else:
                 on_end(None)

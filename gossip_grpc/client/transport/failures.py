@@ -242,7 +242,7 @@ def _details_of(call: grpc.Call) -> tuple[str | None, dict[str, str], dict[str, 
             if detail.Unpack(retry):
                 delay = retry.retry_delay
                 retry_after = min(max(delay.seconds + delay.nanos / 1e9, 0.0), MAX_RETRY_DELAY)
-    except (ValueError, DecodeError):
+    except ValueError, DecodeError:
         # The details are malformed or contradict the status, so a proxy has rewritten them.
         return None, {}, {}, None
     if info.domain != DOMAIN:

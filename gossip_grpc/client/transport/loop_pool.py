@@ -8,7 +8,7 @@ from collections.abc import Callable, Coroutine, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, TypeVar
+from typing import Any
 
 import grpc
 
@@ -20,8 +20,6 @@ from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd,
 from gossip_grpc.common.responses import reading
 from gossip_grpc.process.runtime.green_threads import create_queue
 from gossip_grpc.process.security import Credentials, tls
-
-T = TypeVar("T")
 
 MAX_RESUMING_STREAMS = 8
 """Maximum streams of one loop that resume concurrently. Unlimited, a busy loop starts all and finishes none."""
@@ -84,7 +82,7 @@ class LoopPool(ConnectionPool):
         """Read the channel's state, which gRPC allows in any thread."""
         return connection.handle.channel.get_state() is grpc.ChannelConnectivity.READY
 
-    def invoke(self, function: Callable[[], T]) -> T:
+    def invoke[T](self, function: Callable[[], T]) -> T:
         """Call the function in the loop."""
 
         async def call() -> T:
@@ -116,14 +114,14 @@ class LoopPool(ConnectionPool):
                         on_response(response)
             except grpc.RpcError as error:
                 on_end(error)
-            except (asyncio.CancelledError, grpc.aio.UsageError):  # the call was cancelled, or the channel is closed
+            except asyncio.CancelledError, grpc.aio.UsageError:  # the call was cancelled, or the channel is closed
                 on_end(None)
             else:
                 on_end(None)
 
         self._schedule(partial(self._start_task, read_responses))
 
-    def _wait_for_task(self, work: Callable[[], Coroutine[Any, Any, T]], timeout: float) -> T:
+    def _wait_for_task[T](self, work: Callable[[], Coroutine[Any, Any, T]], timeout: float) -> T:
         finished: SimpleQueue[asyncio.Task[T]] = create_queue()
 
         def report(task: asyncio.Task[T]) -> None:
@@ -142,7 +140,7 @@ class LoopPool(ConnectionPool):
                 if not self.loop.is_running() or time.monotonic() >= deadline:
                     raise PoolUnavailableError from None
 
-    def _start_task(self, work: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
+    def _start_task[T](self, work: Callable[[], Coroutine[Any, Any, T]]) -> asyncio.Task[T]:
         task = self.loop.create_task(work())
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)

@@ -7,20 +7,17 @@ another address. Like the client, this module uses no lock.
 from __future__ import annotations
 
 from collections.abc import Iterator
-from typing import Generic, TypeVar
 from weakref import ReferenceType, ref
 
-C = TypeVar("C")
 
-
-class ChannelHandle(Generic[C]):
+class ChannelHandle[C]:
     """Keeps a channel open for as long as the client or one of its calls refers to this object."""
 
     def __init__(self, channel: C) -> None:
         self.channel = channel
 
 
-class OpenChannels(Generic[C]):
+class OpenChannels[C]:
     """The channels that a client has opened and not yet closed."""
 
     def __init__(self) -> None:

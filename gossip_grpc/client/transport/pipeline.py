@@ -28,7 +28,7 @@ from contextvars import copy_context
 from functools import partial
 from queue import Empty, SimpleQueue
 from types import FrameType
-from typing import Any, Generic, Protocol, TypeAlias, TypeVar
+from typing import Any, Protocol
 
 import grpc
 import grpc.aio
@@ -96,23 +96,20 @@ UNDECODABLE_MESSAGE = "the response cannot be decoded"
 
 _CODES: dict[int, grpc.StatusCode] = {code.value[0]: code for code in grpc.StatusCode}
 
-W = TypeVar("W")
-S = TypeVar("S", bound="_PipelineStream")
-
 
 class CallNotSent(Exception):  # noqa: N818  not an error: the call is resent
     """The stream ended before the call was sent."""
 
 
-Prepare: TypeAlias = Callable[[Message], None]
+type Prepare = Callable[[Message], None]
 """A hook that is called with each request right before it is sent."""
 
 
-_Call: TypeAlias = tuple[int, str, Message, float]
+type _Call = tuple[int, str, Message, float]
 """A call's id, method, request and timeout."""
 
 
-class CallQueue(Generic[W]):
+class CallQueue[W]:
     """The queued and in-flight calls of one stream, each with its waiter. It performs no IO."""
 
     def __init__(self, prepare: Prepare) -> None:
@@ -215,7 +212,7 @@ class _PipelineStream(Protocol):
     def retire(self) -> None: ...
 
 
-class StreamPool(Generic[S]):
+class StreamPool[S: _PipelineStream]:
     """The streams of one channel, at most one of which accepts calls. It is thread-safe, and performs no IO.
 
     The backoff before a new stream grows with each failed stream, and is reset by one that closes normally.
@@ -295,7 +292,7 @@ class StreamPool(Generic[S]):
         return stream
 
 
-class _BasePipeline(Generic[S]):
+class _BasePipeline[S: _PipelineStream]:
     """A channel that moves its unary calls onto a stream when they are concurrent or frequent."""
 
     def __init__(self, channel: Any, prepare: Prepare, stream: Callable[..., S], *, shares: bool) -> None:
@@ -438,7 +435,7 @@ class _AsyncStream:
         self._reader.cancel()
         await asyncio.wait([self._reader])
 
-    async def _generate_requests(self) -> AsyncGenerator[pipeline_pb2.PipelineServiceCallRequest, None]:
+    async def _generate_requests(self) -> AsyncGenerator[pipeline_pb2.PipelineServiceCallRequest]:
         while True:
             await self._wake.wait()
             self._wake.clear()
@@ -476,7 +473,7 @@ class _AsyncStream:
             in_order = self._calls.is_draining
         except grpc.aio.AioRpcError as failure:
             problem = _describe_stream_failure(failure)
-        except (TimeoutError, asyncio.CancelledError):
+        except TimeoutError, asyncio.CancelledError:
             pass  # a cancelled task would keep the call, and so its connection, until a garbage collection
         finally:
             call.cancel()

@@ -16,7 +16,7 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from gossip_grpc.client.calls import CancelToken, Stream, Stubs
 from gossip_grpc.client.transport import connections
@@ -34,8 +34,6 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.process.runtime.fork_safety import use_grpc
 from gossip_grpc.process.security import Credentials, tls
 
-T = TypeVar("T")
-
 CONNECT_TIMEOUTS = Backoff(2.0, 16.0)
 """The timeout of a connection attempt, which grows while handshakes are too slow: 2, 2, 8, 8, then 16 seconds.
 
@@ -46,8 +44,8 @@ Each timeout is tried twice, because a proxy may just have chosen a hung node.
 REDIAL_MARGIN = 1.25
 """The multiple of its connect timeout for which a channel is kept, so that gRPC can first report a slow handshake."""
 
-OnResponse: TypeAlias = Callable[[Any], object]
-OnEnd: TypeAlias = Callable[[Any], object]
+type OnResponse = Callable[[Any], object]
+type OnEnd = Callable[[Any], object]
 """Receives gRPC's error, or None if the stream has ended without one."""
 
 
@@ -278,7 +276,7 @@ class ConnectionPool(ABC):
         """Whether a connection has completed its handshake. This neither blocks nor dials."""
 
     @abstractmethod
-    def invoke(self, function: Callable[[], T]) -> T:
+    def invoke[T](self, function: Callable[[], T]) -> T:
         """Call a function in a thread that may open this pool's connections, and wait for its result."""
 
     @abstractmethod

@@ -50,7 +50,7 @@ def raise_file_limit() -> int:
     wanted = max(current, min(most, _MACOS_FILE_LIMIT)) if sys.platform == "darwin" else most
     try:
         resource.setrlimit(resource.RLIMIT_NOFILE, (wanted, most))
-    except (OSError, ValueError):  # the hard limit is above the kernel's own maximum
+    except OSError, ValueError:  # the hard limit is above the kernel's own maximum
         return current
     return wanted
 

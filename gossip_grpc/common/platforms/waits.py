@@ -7,14 +7,11 @@ import sys
 import time
 from contextlib import suppress
 from queue import Empty, SimpleQueue
-from typing import TypeVar
-
-T = TypeVar("T")
 
 _SIGNAL_CHECK_INTERVAL = 0.2
 
 
-def wait_for_item(queue: SimpleQueue[T], timeout: float | None) -> T:
+def wait_for_item[T](queue: SimpleQueue[T], timeout: float | None) -> T:
     """Wait as `queue.get` does. On Windows, Python handles no signal while it waits for a lock, so wait in slices."""
     if sys.platform == "win32":
         deadline = math.inf if timeout is None else time.monotonic() + timeout

@@ -8,14 +8,11 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable
-from typing import TypeVar
 
 from gossip_grpc.core.members.rings import ring_key
 
 ZONE_RING = 0
 """The ring that connects the nodes of one zone."""
-
-T = TypeVar("T", str, tuple[int, str])
 
 
 class PeerList:
@@ -90,13 +87,13 @@ class PeerList:
         return ring[bisect_right(ring, self._own_key) % len(ring)][1]
 
 
-def _find(items: list[T], item: T) -> tuple[int, bool]:
+def _find[T: (str, tuple[int, str])](items: list[T], item: T) -> tuple[int, bool]:
     """The index at which an item belongs in a sorted list, and whether it is there."""
     index = bisect_left(items, item)
     return index, index < len(items) and items[index] == item
 
 
-def _set_present(items: list[T], item: T, *, is_present: bool) -> bool:
+def _set_present[T: (str, tuple[int, str])](items: list[T], item: T, *, is_present: bool) -> bool:
     """Insert an item into a sorted list, or remove it. Returns whether the list has changed."""
     index, was_present = _find(items, item)
     if is_present and not was_present:

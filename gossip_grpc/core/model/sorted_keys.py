@@ -9,15 +9,13 @@ from __future__ import annotations
 
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
-from typing import Any, Generic, TypeVar
-
-T = TypeVar("T", bound=Any)
+from typing import Any
 
 _BLOCK_SIZE = 64
 """The target number of items per block. A block is split when it exceeds twice this size."""
 
 
-class SortedItems(Generic[T]):
+class SortedItems[T: Any]:
     """A set that can be read in order."""
 
     __slots__ = ("_blocks", "_bounds")

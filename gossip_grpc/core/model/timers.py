@@ -13,7 +13,7 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator
 from itertools import takewhile
 from math import inf
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 from gossip_grpc.core.model.records import Dot, Record
 from gossip_grpc.core.model.sorted_keys import SortedItems
@@ -24,10 +24,8 @@ EXPIRED_RETENTION = 55.0
 Peers that are less than this far behind need no full sync. It leaves a few gossip rounds to finish within a minute.
 """
 
-T = TypeVar("T", bound=Any)
 
-
-class TimeQueue(Generic[T]):
+class TimeQueue[T: Any]:
     """Items in order of a time. Unlike a heap it keeps nothing of a removed item, however far away its time is."""
 
     __slots__ = ("_entries", "_first")

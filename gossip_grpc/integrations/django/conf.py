@@ -6,7 +6,7 @@ import os
 import threading
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
@@ -36,8 +36,6 @@ DEFAULT_OPTIONS: dict[str, Any] = {
     "FLAGS_CACHE_FILE": None,
     "FLAGS_WAIT": 1.0,
 }
-
-T = TypeVar("T")
 
 
 class SiteOptions:
@@ -115,7 +113,7 @@ def get_state() -> SiteState:
     return _states.get(None) or _states.setdefault(None, read_setting(SiteState))
 
 
-def read_setting(parse: Callable[[object], T]) -> T:
+def read_setting[T](parse: Callable[[object], T]) -> T:
     """Parse `GOSSIP_GRPC`, or raise `ImproperlyConfigured`."""
     try:
         return parse(getattr(settings, "GOSSIP_GRPC", {}))

@@ -5,7 +5,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Callable, Iterable
 from functools import wraps
-from typing import Any, TypeAlias, TypeVar, cast
+from typing import Any, cast
 
 from asgiref.sync import iscoroutinefunction, sync_to_async
 from django.conf import settings
@@ -20,8 +20,7 @@ from gossip_grpc.integrations.django.conf import SiteOptions, get_state
 from gossip_grpc.integrations.django.view_names import find_dotted_path, name_view, unwrap_view
 from gossip_grpc.integrations.http_limits import REJECTION_BODY, RequestRate, RequestSummary, is_exempt_path
 
-KeyFunction: TypeAlias = Callable[[HttpRequest], object]
-V = TypeVar("V", bound=Callable[..., Any])
+type KeyFunction = Callable[[HttpRequest], object]
 
 
 @sync_and_async_middleware
@@ -47,7 +46,7 @@ def check_middleware_options(site: SiteOptions) -> None:
         _find_key_function(site.options["RATE_LIMIT_KEY"])
 
 
-def rate_limit(
+def rate_limit[V: Callable[..., Any]](
     rate: str, *, key: str | KeyFunction = "ip", methods: Iterable[str] = (), name: str = ""
 ) -> Callable[[V], V]:
     """Limit the requests to one view. For a class-based view, use it with `method_decorator` or on `as_view()`.

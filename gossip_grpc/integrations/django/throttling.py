@@ -24,7 +24,7 @@ class SimpleRateThrottle(throttling.SimpleRateThrottle):
         """Return the requests and the seconds of a rate. It may also be one such as `5/10s`."""
         try:
             return super().parse_rate(rate)
-        except (AttributeError, LookupError, ValueError):
+        except AttributeError, LookupError, ValueError:
             return RequestRate.parse(rate)
 
     def get_ident(self, request: Any) -> str:

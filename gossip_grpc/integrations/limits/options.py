@@ -40,7 +40,7 @@ class StorageOptions:
         timeout = self.remaining.pop("timeout", default_timeout)
         try:
             self.timeout = float(timeout)
-        except (TypeError, ValueError):
+        except TypeError, ValueError:
             self.timeout = math.nan
         if not 0 < self.timeout < math.inf:
             raise ValueError(f"timeout must be a positive number of seconds, not {timeout!r}")

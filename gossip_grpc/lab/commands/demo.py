@@ -123,7 +123,7 @@ async def _run_demo(nodes: int, services: ServiceList, seed: int, keep: bool) ->
         with _handle_signals(interruption):
             async with cluster:
                 return await _run_story(cluster, services, seed, interruption if keep else None)
-    except (asyncio.CancelledError, OSError):
+    except asyncio.CancelledError, OSError:
         # OSError: the terminal was closed, so output fails
         if interruption.number is None:
             raise

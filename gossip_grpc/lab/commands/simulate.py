@@ -12,7 +12,7 @@ from contextlib import contextmanager
 from importlib.util import find_spec
 from pathlib import Path
 from time import monotonic
-from typing import Any, TypeVar
+from typing import Any
 
 import click
 
@@ -46,8 +46,6 @@ PLOT_SUFFIXES = (".png", ".svg")
 _PROGRESS_DELAY = 0.5
 """Seconds of work before a progress bar appears."""
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 class FiniteFloatRange(click.FloatRange):
     """A range of floats that rejects `nan` and `inf`."""
@@ -80,7 +78,7 @@ def require_packages(*modules: str) -> None:
             fail(without_extra(module, "sim"), code=EXIT_USAGE)
 
 
-def json_option(function: F) -> F:
+def json_option[F: Callable[..., Any]](function: F) -> F:
     """Add `--json`, short for `--output json`. The command reads `SharedOptions.json`."""
 
     def remember(ctx: click.Context, parameter: click.Parameter, value: bool) -> None:  # noqa: ARG001 - click's signature
@@ -93,7 +91,7 @@ def json_option(function: F) -> F:
     return flag(output_option(hidden=True)(function))
 
 
-def seed_option(function: F) -> F:
+def seed_option[F: Callable[..., Any]](function: F) -> F:
     """Add `--seed` as the parameter `seed`."""
     return click.option(
         "--seed",
@@ -112,7 +110,7 @@ def check_parent_directory(ctx: click.Context, parameter: click.Parameter, value
     return value
 
 
-def plot_option(function: F) -> F:
+def plot_option[F: Callable[..., Any]](function: F) -> F:
     """Add `--plot` as the parameter `plot`: the path of a PNG or SVG file, or None."""
 
     def check(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> Path | None:

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from typing import TYPE_CHECKING, Any
 
 import click
 
@@ -16,8 +16,6 @@ if TYPE_CHECKING:
     import numpy as np
     from numpy.typing import NDArray
 
-F = TypeVar("F", bound=Callable[..., Any])
-
 
 def _list_parser(one: click.ParamType[Any]) -> Callable[[click.Context, click.Parameter, str], list[Any]]:
     """A callback that parses a list of values. Each is simulated once, in the given order."""
@@ -28,7 +26,9 @@ def _list_parser(one: click.ParamType[Any]) -> Callable[[click.Context, click.Pa
     return convert
 
 
-def choice_list_option(name: str, choices: Iterable[str], text: str, **more: Any) -> Callable[[F], F]:
+def choice_list_option[F: Callable[..., Any]](
+    name: str, choices: Iterable[str], text: str, **more: Any
+) -> Callable[[F], F]:
     """Add an option that takes one or more of `choices`."""
     names = [str(choice) for choice in choices]
     return click.option(
@@ -41,7 +41,7 @@ def choice_list_option(name: str, choices: Iterable[str], text: str, **more: Any
     )
 
 
-def number_list_option(
+def number_list_option[F: Callable[..., Any]](
     name: str, least: float, most: float, text: str, *, whole: bool = True, metavar: str, default: str, **more: Any
 ) -> Callable[[F], F]:
     """Add an option that takes one or more numbers from `least` to `most`."""
@@ -56,7 +56,7 @@ def offset_progress(done: float, on_progress: Callable[[float], None]) -> Callab
     return lambda more: on_progress(done + more)
 
 
-def runs_option(default: int) -> Callable[[F], F]:
+def runs_option[F: Callable[..., Any]](default: int) -> Callable[[F], F]:
     """Add `--runs` as the parameter `runs`."""
     return click.option(
         "--runs",

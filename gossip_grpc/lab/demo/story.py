@@ -11,7 +11,7 @@ import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence
 from contextlib import AsyncExitStack
 from functools import partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from gossip_grpc.client import GossipError, Instance, KeyNotFoundError, Query, Status, Value
 from gossip_grpc.client.groups import AsyncCounters, AsyncKeyValue, AsyncSets
@@ -102,9 +102,9 @@ class DemoCluster(Protocol):
         ...
 
 
-Job: TypeAlias = Callable[[DemoClient], Awaitable[None]]
-Work: TypeAlias = Callable[[StoryStep], Awaitable[None]]
-StepCallback: TypeAlias = Callable[[StoryStep], Awaitable[None]]
+type Job = Callable[[DemoClient], Awaitable[None]]
+type Work = Callable[[StoryStep], Awaitable[None]]
+type StepCallback = Callable[[StoryStep], Awaitable[None]]
 
 
 class Story:

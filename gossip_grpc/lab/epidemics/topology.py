@@ -381,7 +381,9 @@ class _ZoneAware:
         far = (self._rng.random(size) * (self._nodes - after + first)).astype(np.intp)
         far += np.where(far >= first, after - first, 0)
         is_near = self._rng.random(size) < NEAR_SHARE
-        return np.where(is_near, near, far) + callers[:, None] // self._nodes * self._nodes
+        picked = np.where(is_near, near, far)
+        picked += callers[:, None] // self._nodes * self._nodes
+        return picked
 
 
 def zone_of(places: Indices, nodes: int, zones: int) -> Indices:

@@ -39,7 +39,7 @@ _TIMEOUT_ERROR = "nobody answered in time"
 
 _DISK_ERROR = "the node's writes cannot be sent to peers until they are on disk"
 
-Responses = Generator[peer_pb2.PullResponse, None, None]
+Responses = Generator[peer_pb2.PullResponse]
 
 
 def _has_digest(response: Message) -> bool:

@@ -218,7 +218,7 @@ def run_seeds(
     *,
     has_sites: bool = False,
     workload: str = "general",
-) -> Generator[BatchResult, None, None]:
+) -> Generator[BatchResult]:
     """Run seeds in a process pool (by default one process per core), and yield the result of each batch.
 
     Closing or interrupting the iterator terminates the workers immediately.

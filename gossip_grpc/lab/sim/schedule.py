@@ -20,7 +20,7 @@ import re
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field, fields, replace
 from enum import StrEnum
-from typing import Any, NamedTuple, NoReturn, TypeVar
+from typing import Any, NamedTuple, NoReturn
 
 from gossip_grpc.core.engine import EngineSettings
 from gossip_grpc.core.members.peer_selection import SelectorKind
@@ -660,9 +660,9 @@ class _ScenarioParser:
         if word.text != text:
             self._fail(word, f"expected `{text}`, as in: every 100ms from 1s to 5s any put key{{i}} {{i}}")
 
-    def _convert_token(
-        self, word: _ScenarioToken, read: Callable[[str], _T], shown: _ScenarioToken | None = None
-    ) -> _T:
+    def _convert_token[T](
+        self, word: _ScenarioToken, read: Callable[[str], T], shown: _ScenarioToken | None = None
+    ) -> T:
         try:
             return read(word.text)
         except spelling.TokenError as problem:
@@ -698,7 +698,6 @@ class _ScenarioParser:
         return words
 
 
-_T = TypeVar("_T")
 _Read = tuple[tuple[str, ...], tuple[Any, ...]]
 
 

@@ -8,7 +8,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import ProtocolError
@@ -24,8 +24,6 @@ FAILOVER_GRACE = 30.0
 """The default of `Config.failover_grace`."""
 
 _ADDRESS, _PORT = "192.0.2.1", 80
-
-_T = TypeVar("_T")
 
 
 class _World(Protocol):
@@ -168,7 +166,7 @@ class SimulatedRegistry:
             self.state.on_health(held, Health(cause="connection refused"), now)
         return True
 
-    def apply_write(self, work: Callable[[float], _T]) -> _T:
+    def apply_write[T](self, work: Callable[[float], T]) -> T:
         """Write to the engine."""
         result = work(self._now())
         for observe in self._world.after_registry_write:

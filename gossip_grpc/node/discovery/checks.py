@@ -294,7 +294,7 @@ async def _probe_http(host: str, port: int, name: str, path: str, *, is_secure: 
         size = 0  # some servers log an error if their response is not read
         while size < _READ_BYTES and isinstance(piece := await event(), h11.Data):
             size += len(piece.data)
-    except (OSError, h11.RemoteProtocolError):  # h11's message would quote the received bytes
+    except OSError, h11.RemoteProtocolError:  # h11's message would quote the received bytes
         raise CheckFailed("no HTTP answer") from None
     finally:
         writer.close()

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import math
 from heapq import heapify, heappop, heappush
-from typing import TypeAlias
 
-DeadlineName: TypeAlias = tuple[str, str]
+type DeadlineName = tuple[str, str]
 
 _HEAP_SLACK = 64
 """The heap is rebuilt when it has this many entries more than twice the number of deadlines."""

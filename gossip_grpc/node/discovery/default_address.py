@@ -25,7 +25,7 @@ async def own_address(peer_address: str, field: str) -> str:
         with suppress(LocalError):
             return instances.check_address(host, field)
         return instances.check_address(external_addresses(host, await look_up(host, 1))[0], field)
-    except (OSError, LocalError):
+    except OSError, LocalError:
         raise LocalError(
             f"{field} is empty, and the node's host {host} has no usable IP address. Specify one", field=field
         ) from None

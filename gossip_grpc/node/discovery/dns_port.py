@@ -162,7 +162,7 @@ class DnsPort:
                         return
                     writer.write(len(response).to_bytes(2, "big") + response)
                     await writer.drain()
-        except (OSError, EOFError, TimeoutError, asyncio.CancelledError):
+        except OSError, EOFError, TimeoutError, asyncio.CancelledError:
             pass  # the client is gone or too slow, or the node is stopping
         except Exception as error:  # noqa: BLE001 - a bug must close only this connection
             self._background.report_failure("answering DNS", error)

@@ -31,7 +31,6 @@ from collections.abc import Callable, Iterable, Iterator
 from functools import lru_cache, partial
 from ipaddress import ip_address
 from itertools import islice
-from typing import TypeVar
 
 from dns import opcode, rcode, rdata, rdataclass, rdataset, rdatatype
 from dns.message import Message
@@ -67,7 +66,6 @@ MAX_CACHED_RECORDS = 2_048
 
 _GONE = MemberState.DEAD, MemberState.LEFT
 
-T = TypeVar("T")
 
 LazyRecord = tuple[int, Callable[[], Rdataset]]
 """A record's type, and a function that builds it, because most records are never sent."""
@@ -275,7 +273,7 @@ class DnsZone:
         return sorted({address for address in known if "%" not in address})  # a scoped one works only on its own link
 
 
-def _rotate(found: list[T], turn: int) -> list[T]:
+def _rotate[T](found: list[T], turn: int) -> list[T]:
     """Let each item come first in turn, which spreads the load."""
     first = turn % len(found) if found else 0
     return found[first:] + found[:first]

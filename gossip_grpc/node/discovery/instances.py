@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from ipaddress import ip_address
 from itertools import groupby
-from typing import Generic, NamedTuple, TypeVar, cast
+from typing import NamedTuple, cast
 
 from google.protobuf.message import DecodeError
 from xxhash import xxh3_64_intdigest
@@ -281,18 +281,15 @@ def instance_of(store: Store, record: Record) -> discovery_pb2.Instance | None:
     return _decode_cache[record.slot, lease_of(record).value, name, zone]
 
 
-_T = TypeVar("_T")
-
-
-class _DecodeCache(dict[tuple[object, ...], _T | None], Generic[_T]):
+class _DecodeCache[T](dict[tuple[object, ...], T | None]):
     """Recently decoded records. Evicts by age, because a listing larger than a fixed-size cache would always miss."""
 
-    def __init__(self, decode: Callable[..., _T | None]) -> None:
+    def __init__(self, decode: Callable[..., T | None]) -> None:
         self._decode = decode
-        self._older: dict[tuple[object, ...], _T | None] = {}
+        self._older: dict[tuple[object, ...], T | None] = {}
         self._until = 0.0
 
-    def __missing__(self, coded: tuple[object, ...]) -> _T | None:
+    def __missing__(self, coded: tuple[object, ...]) -> T | None:
         if len(self) > DECODE_CACHE_MIN_SIZE and time.monotonic() > self._until:
             self._older, self._until = self.copy(), time.monotonic() + DECODE_CACHE_TTL
             self.clear()
@@ -317,7 +314,7 @@ def _decode_instance(key: str, value: str | bytes, node_id: str, zone: str) -> d
             return None
         if instance.health not in _HEALTHS or has_controls(instance.cause) or len(instance.cause) > MAX_CAUSE_LENGTH:
             return None
-    except (DecodeError, LocalError):
+    except DecodeError, LocalError:
         return None
     if key != key_of(instance, node_id):
         return None

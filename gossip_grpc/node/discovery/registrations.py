@@ -30,7 +30,7 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, TypeVar
+from typing import TYPE_CHECKING, Protocol
 
 from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
 from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX, key_at_node, key_of_fence
@@ -87,13 +87,11 @@ WRITE_RETRY_INTERVAL = 1.0
 _WRITE_RETRY = "write retry"
 """Names the deadline of a retry, as a timed claim names that of its expiry."""
 
-_T = TypeVar("_T")
-
 
 class RegistryDriver(Protocol):
     """What the state machine needs from the program that runs it."""
 
-    def apply_write(self, work: Callable[[float], _T]) -> _T:
+    def apply_write[T](self, work: Callable[[float], T]) -> T:
         """Call `work` with the time, to write to the engine."""
 
     def has_address(self, address: str) -> bool:

@@ -6,7 +6,7 @@ import asyncio
 import math
 from collections.abc import Callable, Iterator
 from functools import partial
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.errors import LocalError
@@ -21,8 +21,6 @@ from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.peers.routes import is_address_gone
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.runtime.logs import get_logger
-
-_T = TypeVar("_T")
 
 
 class Registry:
@@ -121,9 +119,9 @@ class Registry:
 
     # The `RegistryDriver` of the state machine
 
-    def apply_write(self, work: Callable[[float], _T]) -> _T:
+    def apply_write[T](self, work: Callable[[float], T]) -> T:
         """Apply a write to the engine."""
-        return cast("_T", self._write(work))
+        return cast("T", self._write(work))
 
     def has_address(self, address: str) -> bool:
         """Whether an IP address belongs to this machine."""
@@ -147,7 +145,7 @@ class Registry:
 
     # Effects
 
-    def _step(self, work: Callable[[float], _T]) -> _T:
+    def _step[T](self, work: Callable[[float], T]) -> T:
         """Apply an input to the state machine, and execute its effects even if it raises."""
         try:
             return work(self._driver.now())

@@ -14,10 +14,10 @@ import dataclasses
 import random
 import secrets
 import time
-from collections.abc import Awaitable, Coroutine, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Self, TypeVar
+from typing import TYPE_CHECKING, Any, Self
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine, EngineSettings
@@ -67,8 +67,6 @@ if TYPE_CHECKING:
     from gossip_grpc.node.discovery.dns_port import DnsPort
     from gossip_grpc.node.embedding.spans import NodeSpans
     from gossip_grpc.node.web.port import HttpPort
-
-T = TypeVar("T")
 
 
 class BareNode:
@@ -602,7 +600,7 @@ class BareNode:
             self.request_stop("another node runs under the same id")
 
 
-async def _run_uninterrupted(work: Coroutine[Any, Any, T]) -> T:
+async def _run_uninterrupted[T](work: Coroutine[Any, Any, T]) -> T:
     """Run work that cannot be interrupted, such as a thread's. A cancellation is raised once the work has finished."""
     # unsupervised: awaited below
     working = asyncio.create_task(work)
@@ -633,9 +631,9 @@ async def check_files(config: Config) -> None:
     definitions.read_services(config.services_file, address)
 
 
-def run_loop(main: Coroutine[Any, Any, T]) -> T:
+def run_loop[T](main: Coroutine[Any, Any, T]) -> T:
     """Run a coroutine to completion, on uvloop if it is installed."""
-    run = asyncio.run
+    run: Callable[[Coroutine[Any, Any, T]], T] = asyncio.run
     with contextlib.suppress(ImportError):  # not `except`, which would chain it to the application's exceptions
         from uvloop import run  # noqa: PLC0415  an extra
     return run(main)

@@ -15,7 +15,7 @@ from collections.abc import Callable, Coroutine, Generator
 from contextlib import suppress
 from functools import partial
 from queue import Empty, SimpleQueue
-from typing import Any, Generic, NoReturn, Self, TypeAlias, TypeVar
+from typing import Any, NoReturn, Self
 
 from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
 from gossip_grpc.client.groups import Cluster
@@ -31,8 +31,6 @@ from gossip_grpc.node.server.session_waits import DEFAULT_WAIT_TIMEOUT
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.runtime.fork_safety import use_asyncio
 
-T = TypeVar("T")
-
 GRACE_PERIOD = 1.0
 """Seconds that a stopped node waits for its log to drain, and that a caller waits beyond a call's timeout."""
 
@@ -46,7 +44,7 @@ node would wait 5 ms for it after every system call."""
 MAX_EVENTS_PER_HANDOVER = 64
 """Events that the node's thread passes to a stream's reader before it waits for that reader to catch up."""
 
-_Work: TypeAlias = Coroutine[Any, Any, T] | Callable[[], T]
+type _Work[T] = Coroutine[Any, Any, T] | Callable[[], T]
 """Work for the node's thread. A function needs no task, which saves two iterations of the event loop."""
 
 _CONFLICT = object()
@@ -145,7 +143,7 @@ class BlockingNode(Cluster):
                 thread.ended.wait(None)
                 thread.join(GRACE_PERIOD)
 
-    def run(self, call: ClientCall[T], /) -> T:
+    def run[T](self, call: ClientCall[T], /) -> T:
         """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""
         node = self._require_thread().node
         if call.read in DIRECT_READS:
@@ -163,7 +161,7 @@ class BlockingNode(Cluster):
         self._own_events.on_result(call, result)
         return result
 
-    def stream(self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T, None, None]:
+    def stream[T](self, stream: Stream[T], /, *, ending: CancelToken | None = None) -> Generator[T]:
         """Execute a streaming call. Closing the generator or cancelling `ending` cancels the call."""
         events = self._node.stream(stream)
 
@@ -220,15 +218,15 @@ class BlockingNode(Cluster):
             raise _not_running_error(thread.node.failure)
         return thread
 
-    def _run_in_loop(self, work: _Work[T], timeout: float | None = None) -> T:
+    def _run_in_loop[T](self, work: _Work[T], timeout: float | None = None) -> T:
         return self._start_in_loop(work, SimpleQueue()).wait_for_result(timeout)
 
-    def _start_in_loop(self, work: _Work[T], done: SimpleQueue[Any]) -> _CrossThreadCall[T]:
+    def _start_in_loop[T](self, work: _Work[T], done: SimpleQueue[Any]) -> _CrossThreadCall[T]:
         try:
             thread = self._require_thread()
             thread.node.check_process()  # checked only here, so that a forked process can still read the addresses
             return _CrossThreadCall(thread, work, done)
-        except (UnavailableError, RuntimeError):
+        except UnavailableError, RuntimeError:
             _discard_work(work)
             raise
 
@@ -272,7 +270,7 @@ class _ThreadedNode(Node):
             return _CONFLICT
         return result if driver.inputs_started == version else _CONFLICT
 
-    def prepare_call(self, call: ClientCall[T]) -> _Work[T]:
+    def prepare_call[T](self, call: ClientCall[T]) -> _Work[T]:
         """Return a function that runs a call in the node's thread, or a coroutine if the call needs one."""
         if (read := DIRECT_READS.get(call.read)) is not None:
             return partial(self._read_directly, read, call.request)
@@ -357,7 +355,7 @@ def _divert_node_thread_records(event: logging.LogRecord) -> bool:
 _log.addFilter(_divert_node_thread_records)
 
 
-class _CrossThreadCall(Generic[T]):
+class _CrossThreadCall[T]:
     """A coroutine or function that the node's thread runs for another thread.
 
     Attributes:

@@ -131,7 +131,7 @@ def _wrap_blocking(buffered: Callable[..., Any], ordinary: Callable[..., Any]) -
     def method(*args: Any, **kwargs: Any) -> Any:
         try:
             result = buffered(*args, **kwargs)
-        except (TypeError, InvalidArgumentError):
+        except TypeError, InvalidArgumentError:
             result = None
         return ordinary(*args, **kwargs) if result is None else result
 
@@ -146,7 +146,7 @@ def _wrap_async(buffered: Callable[..., Any], ordinary: Callable[..., Any]) -> C
             await asyncio.sleep(0)
         try:
             result = buffered(*args, **kwargs)
-        except (TypeError, InvalidArgumentError):
+        except TypeError, InvalidArgumentError:
             result = None
         return await ordinary(*args, **kwargs) if result is None else result
 

@@ -11,7 +11,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 from functools import lru_cache
-from typing import Any, TypeAlias
+from typing import Any
 
 from gossip_grpc.client import limiter_transport as limiter_calls
 from gossip_grpc.client.limiter.node.calls import NodeAnswer
@@ -22,10 +22,10 @@ from gossip_grpc.gen.gossip.v1 import counter_pb2, kv_pb2
 from gossip_grpc.node.server.transport.listeners import Servicers
 from gossip_grpc.node.wire.common import clamp_int64
 
-DirectRead: TypeAlias = Callable[[Servicers, Any, float], Any]
+type DirectRead = Callable[[Servicers, Any, float], Any]
 """Takes the servicers, a request and the time, and returns the call's result. It must not change any state."""
 
-DirectWrite: TypeAlias = Callable[[Servicers, Any, float], Any]
+type DirectWrite = Callable[[Servicers, Any, float], Any]
 """Takes the same arguments, and returns the call's result."""
 
 

@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncGenerator
 from functools import partial
 from math import inf
-from typing import Any, NoReturn, TypeVar
+from typing import Any, NoReturn
 
 from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import ClientCall, Stream
@@ -44,7 +44,6 @@ from gossip_grpc.process.runtime.tasks import run_at_exit
 
 __all__ = ["Node", "check_files", "run_loop"]
 
-T = TypeVar("T")
 
 TIME_SLICE = 0.001
 """Seconds after which a loop of calls that never suspend yields to the event loop."""
@@ -144,11 +143,11 @@ class Node(BareNode, AsyncCluster):
             self._run_from_thread, self._run_from_any_loop, try_hit=self._buffered.try_hit, problem=self._describe_stop
         )
 
-    async def _run_from_any_loop(self, call: ClientCall[T]) -> T:
+    async def _run_from_any_loop[T](self, call: ClientCall[T]) -> T:
         is_own_loop = asyncio.get_running_loop() is self._loop
         return await (self.run(call) if is_own_loop else asyncio.to_thread(self._run_from_thread, call))
 
-    def _run_from_thread(self, call: ClientCall[T]) -> T:
+    def _run_from_thread[T](self, call: ClientCall[T]) -> T:
         self._require_servicers()
         if self._loop is None or self._loop.is_closed():
             raise UnavailableError("the node is not ready", reason=Reason.NOT_READY)
@@ -162,7 +161,7 @@ class Node(BareNode, AsyncCluster):
         except TimeoutError as error:
             raise DeadlineError(f"this node took more than {call.timeout} s") from error
 
-    async def run(self, call: ClientCall[T], /) -> T:
+    async def run[T](self, call: ClientCall[T], /) -> T:
         """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""
         call = self._own_events.attach(call)
         try:
@@ -173,7 +172,7 @@ class Node(BareNode, AsyncCluster):
         self._own_events.on_result(call, result)
         return result
 
-    async def _execute(self, call: ClientCall[T]) -> T:
+    async def _execute[T](self, call: ClientCall[T]) -> T:
         read, write = DIRECT_READS.get(call.read), None
         if read is None:
             write = self._find_direct_write(call)
@@ -191,7 +190,7 @@ class Node(BareNode, AsyncCluster):
             result = await self._call_servicer(call)
         return result
 
-    async def _call_servicer(self, call: ClientCall[T]) -> T:
+    async def _call_servicer[T](self, call: ClientCall[T]) -> T:
         is_read = not is_write(call.message)
         needs_peers = (
             not is_read or isinstance(call.message, _READS_WITH_PEERS) or getattr(call.message, "linearizable", False)
@@ -243,7 +242,7 @@ class Node(BareNode, AsyncCluster):
         self._written_at = time.monotonic()
         return result
 
-    async def stream(self, stream: Stream[T], /) -> AsyncGenerator[T, None]:
+    async def stream[T](self, stream: Stream[T], /) -> AsyncGenerator[T]:
         """Execute a streaming call. As with a remote client, a slow reader resumes from its token."""
         servicers = self._require_servicers()
         position = StreamPosition(stream)

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from copy import deepcopy
 from dataclasses import replace
-from typing import Any, TypeVar
+from typing import Any
 
 from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.own_writes import OwnWrites
@@ -17,8 +17,6 @@ from gossip_grpc.errors import SessionLostError
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 from gossip_grpc.gen.gossip.v1.event_pb2 import EventServicePublishRequest
 
-T = TypeVar("T")
-
 
 class OwnEvents:
     """Use it in the caller's thread or task, to which a loss is reported."""
@@ -27,7 +25,7 @@ class OwnEvents:
         self._writes = OwnWrites()
         self._has_reported_loss = False
 
-    def attach(self, call: ClientCall[T]) -> ClientCall[T]:
+    def attach[T](self, call: ClientCall[T]) -> ClientCall[T]:
         """Add the events to a wait for copies that has no session."""
         if type(call.request) is not ClusterServiceWaitForCopiesRequest or call.request.HasField("session"):
             return call

@@ -16,7 +16,6 @@ from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
 from sqlite3 import Connection
-from typing import TypeVar
 
 from gossip_grpc.client.limiter.host import table
 from gossip_grpc.client.limiter.host.database import TableLockedError, write_transaction
@@ -27,8 +26,6 @@ from gossip_grpc.core.model.records import Window
 from gossip_grpc.errors import GossipError, ProtocolError
 from gossip_grpc.gen.gossip.v1.common_pb2 import DURABILITY_DISK
 from gossip_grpc.node.embedding.bare_node import BareNode
-
-T = TypeVar("T")
 
 BATCH_INTERVAL = 2.0
 """Seconds between two batches of the hits that are far from their limits, and between two checks of the node."""
@@ -306,7 +303,7 @@ class TableReplicator(asyncio.DatagramProtocol):
         finally:
             self._is_writing = False
 
-    async def _query(self, work: Callable[..., T], *arguments: object) -> T:
+    async def _query[T](self, work: Callable[..., T], *arguments: object) -> T:
         """Use the table. Most of a wait for its lock is spent in the event loop, so that heartbeats continue."""
         deadline = time.monotonic() + LOCK_TIMEOUT
         while True:

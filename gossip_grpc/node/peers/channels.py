@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping
 from functools import partial
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 import grpc
 import grpc.aio
@@ -83,7 +83,6 @@ QUERY = "/gossip.v1.PeerService/Query"
 READ_HISTORY = "/gossip.v1.PeerHistoryService/Read"
 DECIDE = "/gossip.v1.PeerService/Decide"
 
-E = TypeVar("E", bound=BaseException)
 
 _DISCONNECTED_STATES = (grpc.ChannelConnectivity.CONNECTING, grpc.ChannelConnectivity.TRANSIENT_FAILURE)
 
@@ -123,7 +122,7 @@ class _Channel:
         try:
             async with asyncio.timeout(seconds):
                 await self.channel.channel_ready()
-        except (TimeoutError, grpc.aio.UsageError):
+        except TimeoutError, grpc.aio.UsageError:
             return False
         return True
 
@@ -244,7 +243,7 @@ class Channels:
         async with channel.channel:
             return await channel.wait_connected(self._timeouts.connect + self._lag.call_delay)
 
-    async def pull(self, address: str, request: bytes, idle_timeout: float) -> AsyncGenerator[bytes, None]:
+    async def pull(self, address: str, request: bytes, idle_timeout: float) -> AsyncGenerator[bytes]:
         """Make one Pull call and yield its messages.
 
         Raises:
@@ -351,7 +350,7 @@ def _push_key(address: str) -> str:
     return f"pushes to {address}"
 
 
-def _strip_traceback(error: E) -> E:
+def _strip_traceback[E: BaseException](error: E) -> E:
     """Remove an error's traceback, which references the call. gRPC keeps redialling for as long as a call exists."""
     return error.with_traceback(None)
 
@@ -375,7 +374,7 @@ def decode_status(raw: bytes) -> ProtocolError | None:
             detail.Unpack(info)
             detail.Unpack(request)
         reason = Reason(info.reason)
-    except (DecodeError, ValueError):
+    except DecodeError, ValueError:
         return None
     field = request.field_violations[0].field if request.field_violations else ""
     return ProtocolError(status.message, reason=reason, field=field, metadata=info.metadata)

@@ -11,7 +11,6 @@ import math
 import time
 from collections.abc import Callable, Mapping, Sequence
 from functools import partial
-from typing import TypeVar
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
@@ -48,8 +47,6 @@ MAX_UNCHECKED_CLOCK_STEP = 1.0
 
 HOUSEKEEPING_INTERVAL = 5.0
 """Seconds between runs of housekeeping, which closes idle channels, refreshes the seeds and reads the wall clock."""
-
-T = TypeVar("T")
 
 
 class Driver:
@@ -209,7 +206,7 @@ class Driver:
         aligned = limit - (limit - until_next) % self.engine.settings.detector.heartbeat_interval
         await asyncio.sleep(math.ceil(1000 * aligned) / 1000 if aligned > 0.01 else seconds)
 
-    def step(self, work: Callable[[float], T]) -> T:
+    def step[T](self, work: Callable[[float], T]) -> T:
         """Apply an input to the engine and execute its effects immediately. All engine changes must go through this.
 
         Args:
@@ -222,7 +219,7 @@ class Driver:
             self.inputs_finished += 1
             self._dispatch_effects()
 
-    def write(self, work: Callable[[float], T]) -> T:
+    def write[T](self, work: Callable[[float], T]) -> T:
         """Apply a client's write to the engine, and defer its effects to the end of this event loop iteration.
 
         The writes of one message therefore share one commit and one push. `wait_submitted` waits until the storage has

@@ -577,7 +577,7 @@ class PeerProtocol:
         """Build the response to a probe."""
         return peer_pb2.ProbeResponse(sender=self.sender, reached=reached)
 
-    def handle_pull(self, request: peer_pb2.PullRequest, now: float) -> Generator[peer_pb2.PullResponse, None, None]:
+    def handle_pull(self, request: peer_pb2.PullRequest, now: float) -> Generator[peer_pb2.PullResponse]:
         """Handle a Pull request: a comparison or a fetch. The engine is called now, and responses are encoded lazily.
 
         Close the generator if it is not exhausted. Until then it occupies one of the node's sync slots.
@@ -607,7 +607,7 @@ class PeerProtocol:
 
     def _pull_responses(
         self, request: peer_pb2.PullRequest, reply: PullReply, about: Sequence[Origin]
-    ) -> Generator[peer_pb2.PullResponse, None, None]:
+    ) -> Generator[peer_pb2.PullResponse]:
         if reply.delta is None:
             digest = None
             if reply.digest is not None:

@@ -85,7 +85,7 @@ class SendQueue:
         self._frames.clear()
         self.close()
 
-    async def messages(self) -> AsyncGenerator[bytes, None]:
+    async def messages(self) -> AsyncGenerator[bytes]:
         """Yield the queued frames in batches, until the queue is closed."""
         while True:
             while self._frames:
@@ -264,7 +264,7 @@ class LinkStreams:
             self._stats.bytes_sent += len(raw)
             yield raw
 
-    async def accept(self, requests: AsyncIterator[peer_pb2.LinkRequest]) -> AsyncGenerator[EncodedResponse, None]:
+    async def accept(self, requests: AsyncIterator[peer_pb2.LinkRequest]) -> AsyncGenerator[EncodedResponse]:
         """Serve an inbound link: read its requests, and yield the responses to send.
 
         Raises:

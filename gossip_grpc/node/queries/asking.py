@@ -90,7 +90,7 @@ class NodeQueries:
         request = peer_pb2.QueryRequest(target_node_id=answer.node_id, forwarded_answer=answer)
         try:
             return (await _call_directly(self.driver, request, FORWARD_TIMEOUT)).accepted
-        except (MemberCallError, RemoteError):
+        except MemberCallError, RemoteError:
             return False
 
     async def handle_call(self, request: peer_pb2.QueryRequest) -> peer_pb2.QueryResponse:
@@ -129,7 +129,7 @@ class AskedQuery:
         self._unread: deque[QueryAnswer] = deque()
         self._has_answers = asyncio.Event()
 
-    async def collect_answers(self, *, is_private: bool) -> AsyncGenerator[list[QueryAnswer], None]:
+    async def collect_answers(self, *, is_private: bool) -> AsyncGenerator[list[QueryAnswer]]:
         """Send the query, and yield the answers as they arrive.
 
         Other members relay a query that `is_private` only to members of other sites that this node cannot call.

@@ -178,7 +178,7 @@ class LocalResponders:
             return answer
         return self._build_failure(query_pb2.ANSWER_STATUS_TIMED_OUT, "the handler has not finished in time")
 
-    async def stream_queries(self, name: str) -> AsyncGenerator[query_pb2.QueryServiceRespondResponse, None]:
+    async def stream_queries(self, name: str) -> AsyncGenerator[query_pb2.QueryServiceRespondResponse]:
         """Register a responder until the generator is closed, and yield its queries."""
         stream = _ResponderStream(name)
         self._streams.setdefault(name, []).append(stream)

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice
-from typing import TypeAlias
 
 from gossip_grpc.core.model.limits import MAX_WIRE_KEY_BYTES
 from gossip_grpc.core.model.records import Kind, Record, value_of
@@ -17,10 +16,10 @@ from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.views import LAST_RESERVED
 from gossip_grpc.node.wire.common import refill_entry
 
-_Request: TypeAlias = kv_pb2.KeyValueServiceListRequest
-_Page: TypeAlias = kv_pb2.KeyValueServiceListResponse
+_Request = kv_pb2.KeyValueServiceListRequest
+_Page = kv_pb2.KeyValueServiceListResponse
 
-_Item: TypeAlias = tuple[str, Record | None]
+type _Item = tuple[str, Record | None]
 """A key with its record, or a folder with None."""
 
 _END_OF_FOLDER = "\U0010ffff" * (MAX_WIRE_KEY_BYTES // 4)

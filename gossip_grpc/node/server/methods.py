@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, 
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol, TypeAlias
+from typing import Any, Protocol
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -67,7 +67,7 @@ class BatchedCaller(Caller):
     wait_durable: Callable[[int], Awaitable[None]] | None = None
 
 
-Request: TypeAlias = bytes | Message
+type Request = bytes | Message
 """A request as bytes or as a message."""
 
 
@@ -143,19 +143,19 @@ class RpcMethod:
         return not (self.client_streaming or self.server_streaming)
 
 
-Authorize: TypeAlias = Callable[[RpcMethod, Any, Caller], None]
+type Authorize = Callable[[RpcMethod, Any, Caller], None]
 """Called with each request before it is handled. It raises ProtocolError to reject the request."""
 
-Admit: TypeAlias = Callable[[RpcMethod, Caller], None]
+type Admit = Callable[[RpcMethod, Caller], None]
 """Called with each call before its request is read. It raises ProtocolError if every request would be rejected."""
 
-Follow: TypeAlias = Callable[[RpcMethod, Any, Caller], StreamCheck | None]
+type Follow = Callable[[RpcMethod, Any, Caller], StreamCheck | None]
 """Called once per response stream.
 
 It may return a check that runs before each response, and that raises ProtocolError to end the stream.
 """
 
-Traced: TypeAlias = Callable[[str, Callable[[Any, Any], Any]], Callable[[Any, Any], Any]]
+type Traced = Callable[[str, Callable[[Any, Any], Any]], Callable[[Any, Any], Any]]
 """Given the name of a method and its handler, returns the handler to use."""
 
 
@@ -326,7 +326,7 @@ class MethodTable:
 
     async def handle_stream(
         self, name: str, request: Request | AsyncIterator[Request], caller: Caller
-    ) -> AsyncGenerator[Any, None]:
+    ) -> AsyncGenerator[Any]:
         """Like `handle_unary`, for a stream of responses. Closing the generator ends the call."""
         method = self.find(name)
         decode: Any = self._decode_requests if method.client_streaming else self._decode_request
@@ -349,7 +349,7 @@ class MethodTable:
             raise self.record_failure(error, caller) from error
 
     async def _decode_requests(
-        self, method: RpcMethod, requests: AsyncGenerator[Request, None], caller: Caller
+        self, method: RpcMethod, requests: AsyncGenerator[Request], caller: Caller
     ) -> AsyncIterator[Any]:
         if self._follow and self._admit is not None:
             check = partial(self._decode_request, method, b"", caller)

@@ -130,7 +130,7 @@ class PageTokens:
         try:
             encoded = base64.b64decode(required.removeprefix(_NEEDS_SYNC))
             writes = common.decode_session(common_pb2.Session.FromString(encoded))
-        except (ValueError, DecodeError):
+        except ValueError, DecodeError:
             raise LocalError("page_token does not belong to this listing", field="page_token") from None
         has_all = await self._wait_for_writes(Session(complete=writes.complete), writes.clock / TICKS_PER_SECOND)
         return PageStart(scope, last, required if has_all else None)

@@ -13,7 +13,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Seque
 from functools import partial
 from operator import methodcaller
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -58,10 +58,6 @@ PAGE_BYTES = 1 << 20
 
 LIST_BATCH_SIZE = 500
 """Items that a listing reads before it yields to other tasks. Programs rely on such a page being a snapshot."""
-
-T = TypeVar("T")
-K = TypeVar("K")
-M = TypeVar("M", bound=Message)
 
 
 class RunningNode:
@@ -158,7 +154,7 @@ class RunningNode:
             return common.encode_stopped_state(self.sync_state, self.stopped_at, self.driver.now())
         return common.encode_sync_state(self.sync_state, self.driver.now())
 
-    async def write(
+    async def write[M: Message](
         self,
         request: Any,
         context: Any,
@@ -203,7 +199,7 @@ class RunningNode:
         self.disk.check_write(caller, waits_for_disk=True)
         await self.bulk_writes.wait_for_turn()
 
-    def apply_write(
+    def apply_write[T](
         self,
         work: Callable[[float], T],
         caller: Caller | None = None,
@@ -295,7 +291,7 @@ class RunningNode:
         start = await self.page_tokens.admit_token(f"{listing} {prefix}", request.page_token)
         return start, start.last_key, limit
 
-    async def watch(
+    async def watch[M: Message](
         self, view: Callable[[Store, str], WatchView[Update, M]], request: Any, context: Any
     ) -> AsyncGenerator[M]:
         """Yield the responses of a watch on a key prefix."""
@@ -333,7 +329,7 @@ class RunningNode:
             return await asyncio.to_thread(lambda: write_snapshot(self.config.cluster, changes(), wall_offset))
 
 
-async def fill_page(
+async def fill_page[K, T](
     items: Callable[[K | None], Iterator[tuple[K, T]]],
     last: K | None,
     limit: int,

@@ -6,7 +6,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable
 from time import perf_counter
-from typing import Any, TypeAlias
+from typing import Any
 
 IDLE_CHECK_INTERVAL = 1.0
 """Seconds between checks of an idle stream."""
@@ -14,7 +14,7 @@ IDLE_CHECK_INTERVAL = 1.0
 CHECK_SLICE, CHECK_PAUSE = 0.02, 0.005
 """Seconds after which further checks wait, and for how long. After a reload, each may have to verify a certificate."""
 
-StreamCheck: TypeAlias = Callable[[], object]
+type StreamCheck = Callable[[], object]
 """Raises ProtocolError to end a stream."""
 
 
@@ -27,8 +27,8 @@ class StreamChecker:
         self._has_timer = False
 
     async def guard_stream(
-        self, items: AsyncGenerator[Any, None], check: StreamCheck, *, checks_items: bool = True
-    ) -> AsyncGenerator[Any, None]:
+        self, items: AsyncGenerator[Any], check: StreamCheck, *, checks_items: bool = True
+    ) -> AsyncGenerator[Any]:
         """Yield items while `check` passes. It runs periodically while idle, and by default before each item."""
         async with contextlib.aclosing(items):
             while True:

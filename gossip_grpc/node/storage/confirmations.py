@@ -23,7 +23,7 @@ def decode_confirmations(text: str) -> tuple[dict[Origin, int], dict[Origin, int
     """The inverse of `encode_confirmations`. Text that is empty or damaged confirms nothing."""
     try:
         by_node, by_site = ({Origin(*origin): int(last) for origin, last in part} for part in json.loads(text))
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         return {}, {}
     return by_node, by_site
 

@@ -410,7 +410,7 @@ def _read_merged_time(database: Path) -> int:
         with contextlib.closing(sqlite3.connect(f"{sqlite_uri(database)}?immutable=1", uri=True)) as bare:
             integrity.verify_metadata(bare)
             return schema.read_head(bare).running_milliseconds
-    except (sqlite3.Error, ValueError, TypeError):
+    except sqlite3.Error, ValueError, TypeError:
         return 0
 
 

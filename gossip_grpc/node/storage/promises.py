@@ -55,7 +55,7 @@ def read_promise(connection: sqlite3.Connection, head: Head) -> Promise:
             (rows,) = connection.execute("SELECT value FROM meta WHERE name = 'held_records'").fetchone() or ["[]"]
             held = Group(position, tuple(map(_from_row, json.loads(rows))))
             promise = promise._replace(held=held, standing=Standing(standing))
-    except (ValueError, TypeError, LookupError):
+    except ValueError, TypeError, LookupError:
         raise ValueError(f"meta.promise or meta.held is damaged: {head.promise[:100]!r}, {head.held[:100]!r}") from None
     return promise
 

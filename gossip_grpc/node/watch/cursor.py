@@ -18,7 +18,7 @@ import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
 from contextlib import AbstractContextManager
-from typing import Generic, NamedTuple, Protocol, TypeVar
+from typing import NamedTuple, Protocol
 
 from xxhash import xxh3_64_intdigest
 
@@ -30,7 +30,7 @@ from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, finish_step, try_reserve_room
 from gossip_grpc.node.watch.batches import ResponseBatcher
 from gossip_grpc.node.watch.feeds import Feed, Interest
-from gossip_grpc.node.watch.log import LogEntry, R, ResponseCache, T, WatchLog
+from gossip_grpc.node.watch.log import Keyed, LogEntry, ResponseCache, WatchLog
 from gossip_grpc.node.wire.common import encode_sync_state
 
 MAX_WATCHER_LAG = 1_000
@@ -41,10 +41,9 @@ The timeout is needed because one step can log many more entries, for example wh
 """
 
 _TOKEN = re.compile(r"([^/]+)/([0-9]{1,20})/([0-9]{1,20})/([0-9a-f]{16})([0-9a-f]{16}|)", re.ASCII)
-R_co = TypeVar("R_co", covariant=True)
 
 
-class WatchView(Protocol[T, R_co]):
+class WatchView[T: Keyed, R](Protocol):
     """Converts the store's data and the log's entries into one watcher's responses.
 
     Attributes:
@@ -63,7 +62,7 @@ class WatchView(Protocol[T, R_co]):
     def interest(self) -> Interest:
         """The log items that this view follows."""
 
-    def snapshot_chunks(self) -> Iterator[Iterable[R_co]]:
+    def snapshot_chunks(self) -> Iterator[Iterable[R]]:
         """Yield the snapshot in chunks. Each chunk is read from the store only when it is requested.
 
         A chunk that finds no room (`try_reserve_room`) is empty, and is read again later.
@@ -71,7 +70,7 @@ class WatchView(Protocol[T, R_co]):
 
     def change_responses(
         self, entries: list[LogEntry[T]], token: Callable[[int], str], cache: ResponseCache
-    ) -> Iterable[R_co]:
+    ) -> Iterable[R]:
         """Return the responses for log entries. During a snapshot, changes beyond the last chunk are skipped.
 
         Args:
@@ -82,23 +81,23 @@ class WatchView(Protocol[T, R_co]):
     def has_scope(self, checksum: str) -> bool:
         """Whether a token with this checksum covers the same data as this view."""
 
-    def reset_marker(self, cause: str) -> R_co:
+    def reset_marker(self, cause: str) -> R:
         """Return RESET, which announces a snapshot to a watcher whose token cannot be resumed."""
 
-    def rescope_marker(self, cause: str) -> R_co:
+    def rescope_marker(self, cause: str) -> R:
         """Return RESET for a watcher whose permissions now cover other data than its token."""
 
-    def current_marker(self, cause: str, token: str, sync: common_pb2.SyncState) -> R_co:
+    def current_marker(self, cause: str, token: str, sync: common_pb2.SyncState) -> R:
         """Return CURRENT, which separates the snapshot from new changes."""
 
-    def sync_marker(self, token: str, sync: common_pb2.SyncState) -> R_co:
+    def sync_marker(self, token: str, sync: common_pb2.SyncState) -> R:
         """Return SYNC, which reports the node's sync state."""
 
-    def last_responses(self, token: str) -> Iterable[R_co]:
+    def last_responses(self, token: str) -> Iterable[R]:
         """Return the final responses for a caught-up watcher when the node stops."""
 
 
-class WatchSource(Protocol[T]):
+class WatchSource[T: Keyed](Protocol):
     """A log that watchers follow, with the ids of the node and its run for resume tokens."""
 
     log: WatchLog[T]
@@ -110,7 +109,7 @@ class WatchSource(Protocol[T]):
         """Log all changes up to now. With `if_store_changed`, return early if the store's version is the same."""
 
 
-async def follow_log(
+async def follow_log[T: Keyed, R](
     source: WatchSource[T],
     view: WatchView[T, R],
     given: str,
@@ -119,7 +118,7 @@ async def follow_log(
     report_sync: bool = False,
     batcher: ResponseBatcher | None = None,
     has_permissions: bool = False,
-) -> AsyncGenerator[R, None]:
+) -> AsyncGenerator[R]:
     """Yield a snapshot, or the changes after a resume token, and then new changes.
 
     Args:
@@ -178,7 +177,7 @@ async def follow_log(
                 await asyncio.sleep(0)  # an embedded watcher may never suspend, so let other tasks run
 
 
-class _Cursor(Generic[T, R]):
+class _Cursor[T: Keyed, R]:
     """One watcher's progress through the snapshot and the log, and the marker that it needs next.
 
     Attributes:
@@ -260,7 +259,7 @@ class _Cursor(Generic[T, R]):
         return self._view.last_responses(self.resume_token()) if is_caught_up else ()
 
 
-async def _wait_until_ready(source: WatchSource[T]) -> None:
+async def _wait_until_ready[T: Keyed](source: WatchSource[T]) -> None:
     """Wait until the node has synced with its cluster, or has given up on its seeds."""
     while source.engine.sync_state.status is SyncStatus.SYNCING:
         if source.log.closed:
@@ -290,7 +289,7 @@ class _Token(NamedTuple):
     checksum: str  # of the scope and its narrowing
 
 
-def _find_start(
+def _find_start[T: Keyed, R](
     source: WatchSource[T], view: WatchView[T, R], feed: Feed, token: _Token | None
 ) -> tuple[int | None, str]:
     """Return the entry number to resume after, or None if a snapshot is needed, and an explanation for the client."""
@@ -307,7 +306,7 @@ def _find_start(
     return number, "resumed"
 
 
-def _parse_token(view: WatchView[T, R], token: str, *, has_permissions: bool) -> _Token:
+def _parse_token[T: Keyed, R](view: WatchView[T, R], token: str, *, has_permissions: bool) -> _Token:
     found = _TOKEN.fullmatch(token)
     # Other permissions may also have changed the scope, because permitted prefixes replace the requested ones.
     is_ours = found and (has_permissions or found[4] == scope_checksum(view.scope) or found[5] != view.narrowing)

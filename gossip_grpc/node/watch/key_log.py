@@ -21,7 +21,7 @@ from gossip_grpc.core.model.records import Record, value_of
 from gossip_grpc.node.watch.batches import BatchCache, ResponseBatcher
 from gossip_grpc.node.watch.cursor import WatchView, follow_log
 from gossip_grpc.node.watch.feeds import Feed, Interest
-from gossip_grpc.node.watch.log import ENTRY_OVERHEAD_BYTES, R, WatchLog
+from gossip_grpc.node.watch.log import ENTRY_OVERHEAD_BYTES, WatchLog
 from gossip_grpc.node.watch.notices import EventNotices, GapNotice, Notice, PositionNotice
 from gossip_grpc.node.watch.quota import Watchers
 
@@ -122,7 +122,7 @@ class KeyLog:
         self.log.close()
         self._set_recording(on=self._count > 0)
 
-    def watch(
+    def watch[R](
         self,
         view: WatchView[Any, R],
         token: str,
@@ -131,7 +131,7 @@ class KeyLog:
         report_sync: bool = False,
         allow_batches: bool = False,
         batch_interval: float = 0.0,
-    ) -> AsyncGenerator[R, None]:
+    ) -> AsyncGenerator[R]:
         """Yield a snapshot, or the changes after the token, and then new changes.
 
         Raises:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Any, Generic, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 from weakref import WeakSet
 
 from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_KEYS, is_same_batch
@@ -42,11 +42,7 @@ class Keyed(Protocol):
         """The key that watchers' prefixes are matched against."""
 
 
-T = TypeVar("T", bound=Keyed)
-R = TypeVar("R")
-
-
-class LogEntry(NamedTuple, Generic[T]):
+class LogEntry[T: Keyed](NamedTuple):
     """A log item with its sequence number, its time, its approximate size in bytes, and the feeds that list it."""
 
     number: int
@@ -76,7 +72,7 @@ class ResponseCache:
         self.size = 0
         self._responses: dict[str, Any] = {}
 
-    def get_or_build(self, entry: LogEntry[T], token: str, build: Callable[[LogEntry[T], str], R]) -> R:
+    def get_or_build[T: Keyed, R](self, entry: LogEntry[T], token: str, build: Callable[[LogEntry[T], str], R]) -> R:
         """Return the response for an entry. The resume token identifies both the entry and the request."""
         response: R | None = self._responses.get(token)
         if response is None:
@@ -90,7 +86,7 @@ class ResponseCache:
         return response
 
 
-class WatchLog(Generic[T]):
+class WatchLog[T: Keyed]:
     """A bounded log of recent changes, numbered from 1.
 
     Args:

@@ -11,7 +11,7 @@ from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mappin
 from contextlib import contextmanager
 from functools import partial
 from itertools import chain, islice, starmap, zip_longest
-from typing import Any, Generic, NamedTuple, TypeVar, cast
+from typing import Any, NamedTuple, cast
 
 from gossip_grpc.core.crdt.events import EventBuffer, event_of
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
@@ -82,17 +82,13 @@ _KINDS = {
 _START_OF_SET: SortKey = (-1, b"")
 """Sorts before all elements of a set."""
 
-U = TypeVar("U", RegisterUpdate, CounterUpdate, SetUpdate)
-P = TypeVar("P", str, tuple[str, SortKey])
-R = TypeVar("R")
-
 
 def iter_keys(keys: SortedKeys, prefixes: Iterable[str], last: str | None) -> Iterator[str]:
     """Iterate in order over the keys after `last` that have one of some sorted, disjoint prefixes."""
     return chain.from_iterable(keys.after(prefix, last) for prefix in prefixes)
 
 
-class _Markers(Generic[R]):
+class _Markers[R]:
     """Builds the responses that carry no data: RESET, CURRENT and SYNC."""
 
     response: Callable[..., R]
@@ -131,7 +127,7 @@ class _Markers(Generic[R]):
         return ()
 
 
-class _PrefixView(_Markers[R], Generic[U, P, R]):
+class _PrefixView[U: (RegisterUpdate, CounterUpdate, SetUpdate), P: (str, tuple[str, SortKey]), R](_Markers[R]):
     """A view of the keys with a prefix, which tracks how far the snapshot has got.
 
     Args:
@@ -642,7 +638,7 @@ class MemberEvents:
 
     def watch(
         self, token: str, client: str = "", *, report_sync: bool = False
-    ) -> AsyncGenerator[cluster_pb2.ClusterServiceWatchMembersResponse, None]:
+    ) -> AsyncGenerator[cluster_pb2.ClusterServiceWatchMembersResponse]:
         """Yield all members, or the changes after the token, and then new changes.
 
         Raises:

@@ -402,7 +402,7 @@ class JsonCalls:
 
     async def _iter_responses(
         self, method: RpcMethod, request: Any, reservation: Reservation, stream: _StreamEncoder
-    ) -> AsyncGenerator[tuple[bytes | None, Any], None]:
+    ) -> AsyncGenerator[tuple[bytes | None, Any]]:
         """Yield each response after its encoding, and finally the call's status after None."""
         end, caller = Status(), reservation.caller
         try:
@@ -480,7 +480,7 @@ async def _enforce_deadline(caller: HttpCaller) -> AsyncIterator[None]:
         raise
 
 
-async def _next_response(source: AsyncGenerator[Any, None], caller: HttpCaller) -> Any:
+async def _next_response(source: AsyncGenerator[Any], caller: HttpCaller) -> Any:
     """Return the next response, or None at the end. The deadline applies here, and never interrupts a write."""
     async with _enforce_deadline(caller):
         return await anext(source, None)

@@ -85,7 +85,7 @@ class ClusterComparison:
 def _node_id(raw: bytes) -> str:
     try:
         return str(json.loads(raw)["nodeId"])
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise LocalError('send {"nodeId": "NAME"}') from None
 
 

@@ -459,7 +459,7 @@ class HttpListener:
         except h11.RemoteProtocolError as error:
             with contextlib.suppress(OSError, TimeoutError, h11.LocalProtocolError):
                 await connection.reject_request(error.error_status_hint, f"invalid HTTP/1.1 request: {error}")
-        except (OSError, TimeoutError, asyncio.CancelledError):
+        except OSError, TimeoutError, asyncio.CancelledError:
             pass  # the client is gone or too slow, or the node is stopping
         except Exception as error:  # noqa: BLE001 - a bug must close only this connection
             self._on_error(error)

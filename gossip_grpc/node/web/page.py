@@ -169,5 +169,5 @@ def _parse_request(raw: bytes) -> Mapping[str, Any]:
     try:
         given = json.loads(raw)
         return {"since": float(given["since"]), "monitors": str(given["monitors"])}
-    except (ValueError, KeyError, TypeError, RecursionError):
+    except ValueError, KeyError, TypeError, RecursionError:
         raise LocalError('send {"since": SECONDS, "monitors": "VERSION"}') from None

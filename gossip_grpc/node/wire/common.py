@@ -313,7 +313,7 @@ def decode_page_token(scope: str, token: str) -> bytes | None:
         return None
     try:
         raw = base64.b64decode(token + "=" * (-len(token) % 4), altchars=b"-_", validate=True)
-    except (ValueError, binascii.Error):
+    except ValueError, binascii.Error:
         raw = b""
     last = raw[8:]
     if len(raw) < 8 or xxh3_64_digest(scope.encode() + b"\0" + last) != raw[:8]:

@@ -12,7 +12,7 @@ from __future__ import annotations
 from collections.abc import Callable, Hashable, Iterator, Sequence
 from itertools import chain, groupby
 from operator import attrgetter, lt
-from typing import Any, TypeAlias
+from typing import Any
 
 from gossip_grpc.common.rate_limit import MAX_WINDOW
 from gossip_grpc.core.crdt.counter.idempotency import receipt_of
@@ -78,7 +78,7 @@ RECORD_OVERHEAD = 48
 COLUMN_OVERHEAD = 28
 """An upper bound on a plain value's bytes in columns, besides key and content."""
 
-ChunkBytes: TypeAlias = int | Callable[[], int]
+type ChunkBytes = int | Callable[[], int]
 """The bytes at which a chunk is full, or a function that returns them for the next chunk."""
 
 _REGISTER = Kind.REGISTER  # avoids a slow enum lookup; see core/model/records.py
@@ -319,16 +319,16 @@ def _index_error(path: str, index: int, origins: Sequence[Origin]) -> RemoteErro
 
 # The fields of each kind, other than dot and clock
 
-_Written: TypeAlias = tuple[str, int, dict[str, Any]]
+type _Written = tuple[str, int, dict[str, Any]]
 """The name of the list that a record belongs in, its estimated size in bytes, and its fields."""
 
-_Index: TypeAlias = Callable[[Origin], int]
+type _Index = Callable[[Origin], int]
 """Gives the index of an origin in the chunk's table."""
 
-_Read: TypeAlias = tuple[Hashable, Any]
+type _Read = tuple[Hashable, Any]
 """Slot and content of a record."""
 
-_Reader: TypeAlias = Callable[[Any, Origin, list[Origin]], _Read]
+type _Reader = Callable[[Any, Origin, list[Origin]], _Read]
 """Decodes a message, given its origin and the chunk's origin table. Field paths in errors are relative."""
 
 

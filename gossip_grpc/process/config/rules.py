@@ -360,7 +360,7 @@ class Tags:
 def _json_object(text: str) -> object:
     try:
         return json.loads(text)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         raise ValueError("it is not a valid JSON object") from None
 
 

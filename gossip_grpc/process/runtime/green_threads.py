@@ -8,12 +8,10 @@ import sys
 from collections.abc import Callable
 from functools import cache
 from importlib import import_module
-from typing import Any, TypeVar
+from typing import Any
 
 from gossip_grpc.errors import GossipError
 from gossip_grpc.process.runtime.fork_safety import has_gevent, has_green_threads, use_threads
-
-T = TypeVar("T")
 
 
 def create_queue() -> queue.SimpleQueue[Any]:
@@ -40,7 +38,7 @@ def is_grpc_blocking() -> bool:
     return False
 
 
-def call_in_native_thread(function: Callable[[], T]) -> T:
+def call_in_native_thread[T](function: Callable[[], T]) -> T:
     """Call a function that waits inside gRPC. If that would block all green threads, use their library's pool."""
     if not is_grpc_blocking():
         return function()
@@ -56,7 +54,7 @@ def _make_grpc_lock_native() -> None:
         vars(module)["_plugin_lock"] = import_module("eventlet.patcher").original("threading").RLock()
 
 
-def call_in_thread_pool(function: Callable[[], T], *, is_gevent: bool) -> T:
+def call_in_thread_pool[T](function: Callable[[], T], *, is_gevent: bool) -> T:
     """Call a function in a native thread of gevent or eventlet, while other green threads continue."""
 
     def capture() -> tuple[list[T], list[Exception]]:  # both pools would print the exception

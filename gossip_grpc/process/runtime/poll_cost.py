@@ -41,7 +41,7 @@ def _warn_when_expensive() -> None:
     try:
         while count_served_connections() < WARNING_CONNECTIONS:
             never.acquire(timeout=CHECK_INTERVAL)
-    except (ImportError, AttributeError, TypeError, LookupError):  # grpcio has changed its private functions
+    except ImportError, AttributeError, TypeError, LookupError:  # grpcio has changed its private functions
         return
     _log.warning(
         "this process serves %d or more gRPC connections with poll instead of epoll, which costs several times the CPU "

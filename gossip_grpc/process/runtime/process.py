@@ -27,12 +27,10 @@ from _thread import RLock
 from collections.abc import Callable
 from functools import cache, wraps
 from importlib import import_module
-from typing import Any, Generic, NoReturn, TypeVar
+from typing import Any, NoReturn
 from weakref import WeakMethod, WeakSet
 
 from gossip_grpc.common.platforms.forks import register_fork_hooks
-
-T = TypeVar("T")
 
 EXIT_TIMEOUT = 5.0
 """Seconds for all flushes of one exit together, and the most that closing a buffer waits."""
@@ -130,7 +128,7 @@ def keep_inherited(resource: object) -> None:
     _inherited.append(resource)
 
 
-class ProcessLocal(Generic[T]):
+class ProcessLocal[T]:
     """A value that each process creates at its first use. A child neither sees nor frees its parent's value.
 
     It takes no lock, so a signal handler may use it. Racing threads may each call `create`, but get the same value.

@@ -55,7 +55,7 @@ def look_up_srv_ranks(address: str) -> dict[str, SrvRank]:
         resolver.timeout = QUERY_TIMEOUT
         resolver.use_edns(0, 0, _MAX_UDP_BYTES)
         return _SrvLookup(resolver).find_addresses(_qualify_name(name, resolver) if server is None else [name])
-    except (NXDOMAIN, NoAnswer):
+    except NXDOMAIN, NoAnswer:
         raise OSError(f"{name} has no SRV records") from None
     except DNSException as error:
         raise OSError(f"no DNS server has resolved {name}: {error}") from None

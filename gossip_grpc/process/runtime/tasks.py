@@ -13,13 +13,11 @@ from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 
 from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.process.runtime.logs import LogRateLimiter, get_logger
 from gossip_grpc.process.runtime.process import current_process
-
-T = TypeVar("T")
 
 RESTART_BACKOFF = Backoff(0.25, 10.0)
 """The delay before a failed task restarts. A task that has run for longer than the maximum starts over."""
@@ -137,7 +135,7 @@ class TaskSupervisor:
             retries += 1
 
 
-def run_in_daemon_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
+def run_in_daemon_thread[T](name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     """Run a blocking function that may hang in a daemon thread, and return a future for its result.
 
     A hung thread of `asyncio.to_thread` would prevent the process from exiting.
@@ -163,7 +161,7 @@ def run_in_daemon_thread(name: str, work: Callable[[], T]) -> asyncio.Future[T]:
     return future
 
 
-def run_at_exit(loop: asyncio.AbstractEventLoop, flush: Callable[[], Coroutine[Any, Any, T]]) -> T:
+def run_at_exit[T](loop: asyncio.AbstractEventLoop, flush: Callable[[], Coroutine[Any, Any, T]]) -> T:
     """Run a flush in a stopped loop that is not closed, whatever the application's tasks do meanwhile.
 
     A normal exit first cancels those tasks, as `asyncio.run` does. `os._exit` must not, because a cancelled task runs

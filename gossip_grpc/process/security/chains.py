@@ -145,7 +145,7 @@ def list_issuer_names(authorities: bytes) -> list[str]:
 def _parse_certificates(pem: bytes) -> list[x509.Certificate]:
     try:
         return list(x509.load_pem_x509_certificates(pem))
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return []
 
 
@@ -168,6 +168,6 @@ def _has_signed(issuer: x509.Certificate, issued: x509.Certificate) -> bool:
         is_rsa, is_ec = isinstance(key, rsa.RSAPublicKey), isinstance(key, ec.EllipticCurvePublicKey)
         scheme = (parameters, digest) if is_rsa else (parameters,) if is_ec else ()
         key.verify(issued.signature, issued.tbs_certificate_bytes, *scheme)
-    except (InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError, AttributeError):  # or another type of key
+    except InvalidSignature, UnsupportedAlgorithm, ValueError, TypeError, AttributeError:  # or another type of key
         return False
     return not isinstance(digest, hashes.MD5)

@@ -58,7 +58,7 @@ def parse_keys(text: str) -> list[bytes]:
             continue
         try:
             secret = base64.b64decode(key.removeprefix(PREFIX) + "=", altchars=b"-_", validate=True)
-        except (binascii.Error, ValueError):
+        except binascii.Error, ValueError:
             secret = b""
         if not key.startswith(PREFIX) or len(secret) != SECRET_BYTES:
             raise ValueError(f"line {number} is not a valid cluster key")

@@ -16,7 +16,7 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Generic, Protocol, TypeVar
+from typing import TYPE_CHECKING, Any, Protocol
 
 from gossip_grpc.common import input_files
 from gossip_grpc.common.platforms.permissions import permission_bits
@@ -36,10 +36,6 @@ CLOCK_SETBACK_SHARE = 1 / 24
 
 EXPIRES_SOON = datetime.timedelta(days=14)
 """How long before its expiry a certificate from a file is reported in the log."""
-
-
-T = TypeVar("T")
-T_co = TypeVar("T_co", covariant=True)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +61,7 @@ class Credentials:
     key_ids: tuple[str, ...] = ()
 
 
-class Loader(Protocol[T_co]):
+class Loader[T](Protocol):
     """Loads a value from files."""
 
     @property
@@ -81,7 +77,7 @@ class Loader(Protocol[T_co]):
         """
         ...
 
-    def load(self) -> T_co:
+    def load(self) -> T:
         """Read the files. Raises ConfigError if they are unusable."""
         ...
 
@@ -198,7 +194,7 @@ def check_token(token: str, where: str) -> str:
     return token
 
 
-class ReloadingValue(Generic[T]):
+class ReloadingValue[T]:
     """The value that a loader has read from its files. `refresh` reloads it after a change.
 
     Attributes:
@@ -386,7 +382,7 @@ def _read_private_key(files: CertificateFiles, certificate: x509.Certificate) ->
         key = load_pem_private_key(text.encode(), password=None)
     except UnsupportedAlgorithm:
         raise ConfigError(f"{files.key}: has an unsupported type of key; use RSA, P-256 or P-384") from None
-    except (ValueError, TypeError):
+    except ValueError, TypeError:
         raise ConfigError(f"{files.key}: contains no unencrypted private key; expected a PEM file in UTF-8") from None
     form = Encoding.DER, PublicFormat.SubjectPublicKeyInfo
     if key.public_key().public_bytes(*form) != certificate.public_key().public_bytes(*form):

@@ -10,9 +10,7 @@ import contextlib
 import hashlib
 import secrets
 import ssl
-import sys
 from datetime import UTC, datetime
-from typing import Any
 from weakref import WeakKeyDictionary
 
 from cryptography import x509

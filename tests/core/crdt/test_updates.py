@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-from typing import TypeVar
 
 import pytest
 from hypothesis import given
@@ -16,8 +15,6 @@ from tests.core.crdt.world import World
 from tests.core.replica.test_disk_changes import CHANGES, Change
 from tests.core.replica.test_store import add, put, set_add, set_remove
 from tests.support.samples import A, B, C, addition, lease, member, register, removal, reset, share
-
-V = TypeVar("V")
 
 
 class Watcher:
@@ -51,7 +48,7 @@ class Watcher:
         assert (self.registers, self.counters, self.elements) == _content(self.store)
 
 
-def _set(content: dict[str, V], key: str, value: V | None) -> None:
+def _set[V](content: dict[str, V], key: str, value: V | None) -> None:
     if value is None:
         content.pop(key, None)
     else:

@@ -600,7 +600,7 @@ def test_an_interrupt_reports_progress_and_failures(monkeypatch: pytest.MonkeyPa
     outcome = run_seed(0)
     found: list[CheckedSchedule] = []
 
-    def interrupted(*_: object, **__: object) -> Generator[BatchResult, None, None]:
+    def interrupted(*_: object, **__: object) -> Generator[BatchResult]:
         yield BatchResult(25, tuple(found), 0.0, 0, 0, 0.0)
         raise KeyboardInterrupt
 

@@ -248,14 +248,14 @@ class Subscribed:
 
     def subscribe(
         self, *topics: str, retained: bool = True, token: str = ""
-    ) -> AsyncGenerator[event_pb2.EventServiceSubscribeResponse, None]:
+    ) -> AsyncGenerator[event_pb2.EventServiceSubscribeResponse]:
         view = EventView(
             self.store, topics or ("t",), retained=retained or bool(token), before={} if retained or token else None
         )
         return self.changes.watch(view, token)
 
 
-async def read(stream: AsyncGenerator[event_pb2.EventServiceSubscribeResponse, None], count: int) -> list[str]:
+async def read(stream: AsyncGenerator[event_pb2.EventServiceSubscribeResponse], count: int) -> list[str]:
     async with asyncio.timeout(DEADLINE):
         return [(await anext(stream)).event.payload.text for _ in range(count)]
 

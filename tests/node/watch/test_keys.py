@@ -8,7 +8,7 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Callable
 from contextlib import aclosing
 from functools import partial
-from typing import Any, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 import grpc.aio
 import pytest
@@ -66,7 +66,6 @@ from tests.support.samples import B, new_engine, register
 from tests.support.timing import shorten
 from tests.support.work import count_work
 
-T = TypeVar("T")
 Response = (
     kv_pb2.KeyValueServiceWatchResponse | counter_pb2.CounterServiceWatchResponse | set_pb2.SetServiceWatchResponse
 )
@@ -97,17 +96,17 @@ class Watched:
         for update in self.store.changes.take_updates():
             log.add(update, 0, float("-inf"), log.feeds.matching(type(update), update.key))
 
-    def kv(self, prefix: str = "", token: str = "") -> AsyncGenerator[kv_pb2.KeyValueServiceWatchResponse, None]:
+    def kv(self, prefix: str = "", token: str = "") -> AsyncGenerator[kv_pb2.KeyValueServiceWatchResponse]:
         return self.changes.watch(KeyValueView(self.store, prefix), token)
 
-    def counters(self, prefix: str = "", token: str = "") -> AsyncGenerator[Any, None]:
+    def counters(self, prefix: str = "", token: str = "") -> AsyncGenerator[Any]:
         return self.changes.watch(CounterView(self.store, prefix), token)
 
-    def sets(self, prefix: str = "", token: str = "") -> AsyncGenerator[Any, None]:
+    def sets(self, prefix: str = "", token: str = "") -> AsyncGenerator[Any]:
         return self.changes.watch(SetView(self.store, prefix), token)
 
 
-async def take_until(stream: AsyncGenerator[T, None], last: Callable[[T], bool]) -> list[T]:
+async def take_until[T](stream: AsyncGenerator[T], last: Callable[[T], bool]) -> list[T]:
     taken = []
     async with asyncio.timeout(DEADLINE):
         async for item in stream:
@@ -380,7 +379,7 @@ async def watch_at_random(view: Any, before: list[Any], steps: list[Any], prefix
     for write in before:
         do(watched, *write)
 
-    def start() -> tuple[AsyncGenerator[Any, None], asyncio.Future[Any]]:
+    def start() -> tuple[AsyncGenerator[Any], asyncio.Future[Any]]:
         if not replica.token:
             replica.values = {}
         replica.current = False

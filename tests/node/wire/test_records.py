@@ -633,7 +633,7 @@ def test_random_bytes_are_rejected_or_can_be_merged_and_forwarded(flips: list[tu
         data[position % len(data)] = byte
     try:
         chunk = digests.decode_delta(peer_pb2.Delta.FromString(bytes(data)))
-    except (RemoteError, DecodeError):
+    except RemoteError, DecodeError:
         return
     store = Store(Origin("me", 1))
     store.merge(chunk.records, 0.0)

@@ -125,7 +125,7 @@ class Disturbed:
         self._coroutine = coroutine
         self._places = places
 
-    def __await__(self) -> Generator[Any, Any, None]:
+    def __await__(self) -> Generator[Any, Any]:
         going_on: Callable[[], Any] = partial(self._coroutine.send, None)
         while True:
             try:

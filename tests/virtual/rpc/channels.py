@@ -31,7 +31,7 @@ class Channel:
         self._is_dialing, self._failure = False, None
         try:
             self._address = parse_target(target)
-        except (OSError, ValueError):
+        except OSError, ValueError:
             self._is_dialing, self._failure = True, f"errors resolving {target}: Domain name not found"
 
     def get_state(self, try_to_connect=False):

@@ -9,7 +9,7 @@ from collections.abc import Callable, Iterable
 from contextlib import AbstractContextManager, suppress
 from functools import partial
 from math import inf
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from gossip_grpc.client.limiter.backend import BackendOptions, LimiterBackend
 from gossip_grpc.client.limiter.host import table
@@ -21,8 +21,6 @@ from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision, check_ra
 from gossip_grpc.errors import GossipError, ResourceExhaustedError
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.runtime.process import ProcessLocal
-
-T = TypeVar("T")
 
 MAX_BACKLOG_KEYS = 20_000
 """The keys that a process counts by itself during an outage: at most 16 MiB."""
@@ -63,7 +61,7 @@ class _WorkerState:
         self.backlog_lock = RLock()
         options.outage.clear()
 
-    def query(self, work: Callable[..., T], *arguments: object) -> T:
+    def query[T](self, work: Callable[..., T], *arguments: object) -> T:
         try:
             return self.table.database.run(self.lock_timeout, work, *arguments)
         except TableLockedError:

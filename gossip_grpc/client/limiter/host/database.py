@@ -15,15 +15,13 @@ from collections.abc import Callable, Iterator, Sequence
 from contextlib import closing, contextmanager, suppress
 from math import inf
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import Any
 from weakref import WeakSet
 
 from gossip_grpc.client.limiter.backend import NestedCallError
 from gossip_grpc.client.limiter.outage import limiter_log
 from gossip_grpc.errors import ConfigError, GossipError, Reason, ResourceExhaustedError, UnavailableError
 from gossip_grpc.process.runtime.process import current_process, on_fork
-
-T = TypeVar("T")
 
 PAGE_BYTES = 2048
 """Each hit writes one page to the log."""
@@ -88,7 +86,7 @@ class SharedDatabase:
         current_process()  # an earlier fork must not reset this object
         _databases.add(self)
 
-    def run(self, timeout: float, work: Callable[..., T], *arguments: Any) -> T:
+    def run[T](self, timeout: float, work: Callable[..., T], *arguments: Any) -> T:
         """Return `work(connection, *arguments)`, which is retried while the database is locked.
 
         Raises:

@@ -8,13 +8,13 @@ from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
 from sqlite3 import Connection
-from typing import Any, NamedTuple, TypeAlias
+from typing import Any, NamedTuple
 
 from gossip_grpc.client.limiter.host.database import PAGE_BYTES, CorruptTableError, SharedDatabase, write_transaction
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision, check_rate_limit, is_near_limit
 from gossip_grpc.errors import ConfigError
 
-RowId: TypeAlias = tuple[int, int, str]
+type RowId = tuple[int, int, str]
 """A window's length in milliseconds, its number, and a key."""
 
 MAX_TOTAL = 2**63 - 1

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from typing import Protocol, TypeAlias
+from typing import Protocol
 
 from gossip_grpc.common.rate_limit import RateLimit, RateLimitDecision
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 
-NodeAnswer: TypeAlias = tuple[RateLimitDecision, int]
+type NodeAnswer = tuple[RateLimitDecision, int]
 """A node's decision, and its clock in Unix milliseconds, or 0 if it has not sent that."""
 
 

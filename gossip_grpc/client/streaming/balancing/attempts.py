@@ -7,7 +7,7 @@ import time
 from collections.abc import Iterable
 from contextlib import suppress
 from dataclasses import dataclass
-from typing import Any, TypeAlias
+from typing import Any
 
 from grpc import ChannelConnectivity, StatusCode, aio
 
@@ -16,7 +16,7 @@ from gossip_grpc.client.streaming.balancing.requests import Requests, Serializer
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
 from gossip_grpc.client.streaming.balancing.write_status import keep_status
 
-Metadata: TypeAlias = Iterable[tuple[str, Any]] | None
+type Metadata = Iterable[tuple[str, Any]] | None
 
 
 @dataclass(frozen=True, slots=True)

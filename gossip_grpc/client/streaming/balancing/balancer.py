@@ -13,7 +13,6 @@ import math
 import threading
 import time
 from collections.abc import Callable
-from typing import Generic, TypeVar
 from weakref import WeakSet, WeakValueDictionary
 
 from grpc import ChannelConnectivity
@@ -38,10 +37,8 @@ MAX_LANE_CONNECTIONS = 128
 
 _READY, _CONNECTING = ChannelConnectivity.READY, ChannelConnectivity.CONNECTING
 
-S_co = TypeVar("S_co", bound=Subchannel, covariant=True)
 
-
-class Balancer(Generic[S_co]):
+class Balancer[S: Subchannel]:
     """The subchannels of a service. Threads may pick while another one updates the instances.
 
     Args:
@@ -56,7 +53,7 @@ class Balancer(Generic[S_co]):
         self,
         service: str,
         config: ServiceConfig,
-        connect: Callable[[str, Options], S_co],
+        connect: Callable[[str, Options], S],
         on_change: Callable[[], None],
     ) -> None:
         self.service = service
@@ -67,13 +64,13 @@ class Balancer(Generic[S_co]):
         self.connect = connect
         self._on_change = on_change
         self._instances = InstanceList()
-        self._listed: list[S_co] = []
-        self._standby: dict[S_co, float] = {}  # with the monotonic time of expiry; replaced, but never modified
-        self._unlisted: list[S_co] = []  # neither withdrawn nor on standby, and kept only while nothing is listed
+        self._listed: list[S] = []
+        self._standby: dict[S, float] = {}  # with the monotonic time of expiry; replaced, but never modified
+        self._unlisted: list[S] = []  # neither withdrawn nor on standby, and kept only while nothing is listed
         self._vanished: set[str] = set()  # still listed, because the node that reported them is out of sync
-        self._opened: WeakSet[S_co] = WeakSet()
-        self._without_retries: WeakValueDictionary[str, S_co] = WeakValueDictionary()
-        self._empty: S_co | None = None
+        self._opened: WeakSet[S] = WeakSet()
+        self._without_retries: WeakValueDictionary[str, S] = WeakValueDictionary()
+        self._empty: S | None = None
         self._turn = 0
 
     def update(self, instances: InstanceList) -> None:
@@ -114,7 +111,7 @@ class Balancer(Generic[S_co]):
         self.has_had_instances |= bool(listed)
         self._on_change()
 
-    def _open(self, address: str, overrides: Options = ()) -> S_co:
+    def _open(self, address: str, overrides: Options = ()) -> S:
         self._require_open()
         self._opened.add(subchannel := self.connect(address, (*overrides, *self.config.list_options(address))))
         subchannel.read_state()  # starts to connect
@@ -124,7 +121,7 @@ class Balancer(Generic[S_co]):
         if self.is_closed:
             raise ValueError("Cannot invoke RPC on closed channel!")
 
-    def open_empty(self) -> S_co:
+    def open_empty(self) -> S:
         """Return the subchannel without an address. Raise ValueError if the balancer is closed."""
         with self.lock.get():
             self._require_open()
@@ -132,7 +129,7 @@ class Balancer(Generic[S_co]):
                 self._empty = self._open("")
             return self._empty
 
-    def open_without_retries(self, address: str) -> S_co:
+    def open_without_retries(self, address: str) -> S:
         """Return a subchannel on which gRPC applies no retry policy. It lasts as long as its calls."""
         with self.lock.get():
             if (subchannel := self._without_retries.get(address)) is None:
@@ -168,11 +165,11 @@ class Balancer(Generic[S_co]):
         self._expire()
         return _nearest_zone(self._instances)
 
-    def list_subchannels(self) -> list[S_co]:
+    def list_subchannels(self) -> list[S]:
         """Return the subchannels that may get new calls."""
         return [*dict.fromkeys(self._listed), *self._standby]
 
-    def pick(self) -> tuple[S_co | None, ChannelConnectivity]:
+    def pick(self) -> tuple[S | None, ChannelConnectivity]:
         """Return the next connected subchannel or else any listed one, and the state of the whole channel."""
         start = self._turn
         self._turn += not self.config.is_sticky
@@ -180,7 +177,7 @@ class Balancer(Generic[S_co]):
         self._turn += skipped  # otherwise this instance would also get the turns of the skipped ones
         return subchannel, state
 
-    def pick_unlisted(self) -> S_co | None:
+    def pick_unlisted(self) -> S | None:
         """Return the open connection to an instance that is no longer listed, although nobody has withdrawn it.
 
         A new connection could reach another program that has taken over the address, so a closed one is dropped.
@@ -196,7 +193,7 @@ class Balancer(Generic[S_co]):
         """
         return self._search(self._turn)[1]
 
-    def _search(self, start: int) -> tuple[S_co | None, ChannelConnectivity, int]:
+    def _search(self, start: int) -> tuple[S | None, ChannelConnectivity, int]:
         self._expire()
         if self.is_closed:
             return None, ChannelConnectivity.SHUTDOWN, 0
@@ -213,7 +210,7 @@ class Balancer(Generic[S_co]):
             return connected[start % len(connected)], _READY, 0
         return (listed[start % len(listed)] if listed else None), best_state, 0
 
-    def close(self) -> list[S_co]:
+    def close(self) -> list[S]:
         """Stop picking. Return the subchannels to close, including dropped ones that still have calls."""
         with self.lock.get():
             opened = list(self._opened)

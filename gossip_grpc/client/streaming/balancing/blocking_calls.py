@@ -226,7 +226,7 @@ class _Progress:
         while True:
             try:
                 response = next(attempt)
-            except (grpc.RpcError, StopIteration):
+            except grpc.RpcError, StopIteration:
                 if attempt.code() is not grpc.StatusCode.UNAVAILABLE:  # gRPC's callback may come much later
                     self._finish(attempt)
                 if (following := self.wait_for_attempt(other_than=attempt)) is attempt:

@@ -10,14 +10,14 @@ import asyncio
 import threading
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator
-from typing import Any, TypeAlias
+from typing import Any
 
 _REQUEST_OVERHEAD_BYTES = 128
 """Counted for each kept request, so that empty ones are bounded too."""
 
-Serializer: TypeAlias = Callable[[Any], bytes] | None
+type Serializer = Callable[[Any], bytes] | None
 
-_Request: TypeAlias = tuple[Any, bytes | None]
+type _Request = tuple[Any, bytes | None]
 
 
 class Requests:

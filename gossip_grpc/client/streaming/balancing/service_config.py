@@ -53,7 +53,7 @@ class ServiceConfig:
         if _SERVICE_CONFIG in values:
             try:
                 options = ((_SERVICE_CONFIG, self._extract(values[_SERVICE_CONFIG])), *options)
-            except (ValueError, TypeError, LookupError, AttributeError):
+            except ValueError, TypeError, LookupError, AttributeError:
                 self.is_valid = False
                 self._methods.clear()
         elif self.is_sticky:  # programs copy this option from gRPC's examples, and it has never ended the balancing

@@ -12,7 +12,7 @@ import contextlib
 from collections import Counter, deque
 from collections.abc import AsyncIterator, Awaitable, Hashable
 from types import TracebackType
-from typing import Self, TypeAlias, TypeVar
+from typing import Self
 
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.process.runtime.shared_timeout import SharedTimeout
@@ -41,9 +41,7 @@ REQUEST_READ_TIMEOUT = 60.0
 """Seconds within which a request must arrive."""
 
 
-T = TypeVar("T", bound=bytes)
-
-_Pool: TypeAlias = tuple[str, Hashable]
+type _Pool = tuple[str, Hashable]
 """The owner of a set of permits: a token or host, and a client's name or None."""
 
 
@@ -143,7 +141,7 @@ class Permit:
         self._admission: AdmissionControl | None = admission
         self._pool = pool
 
-    async def read_request(self, reading: Awaitable[T]) -> T:
+    async def read_request[T: bytes](self, reading: Awaitable[T]) -> T:
         """Read a request, and release the permit if the request is small.
 
         Raises:

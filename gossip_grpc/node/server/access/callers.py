@@ -7,7 +7,7 @@ others, the client sends its own view of its route to the node.
 from __future__ import annotations
 
 from ipaddress import IPv4Address, IPv6Address, ip_address
-from typing import Any, TypeAlias
+from typing import Any
 from urllib.parse import unquote
 
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
@@ -17,7 +17,7 @@ from gossip_grpc.process.config.addresses import Address
 
 _FORWARDED = "x-forwarded-for"
 
-_IpAddress: TypeAlias = IPv4Address | IPv6Address
+type _IpAddress = IPv4Address | IPv6Address
 
 
 def address_of(context: Any) -> str | None:

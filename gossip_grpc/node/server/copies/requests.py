@@ -101,7 +101,7 @@ class CopyRequests:
         for part in _split_session(Session(complete=query.ends)):
             try:
                 confirmed += _decode_writes(await self._ask(query.member, REPORT_PROGRESS, part) or b"").complete
-            except (ProtocolError, DecodeError):
+            except ProtocolError, DecodeError:
                 break
         return Session(complete=tuple(confirmed))
 
@@ -137,7 +137,7 @@ class CopyRequests:
                 async with asyncio.timeout(QUERY_TIMEOUT):
                     answer.payload.data = await respond(query, _decode_writes(query.payload.data))
                 answer.status = query_pb2.ANSWER_STATUS_OK
-            except (ProtocolError, DecodeError, TimeoutError):
+            except ProtocolError, DecodeError, TimeoutError:
                 answer.status = query_pb2.ANSWER_STATUS_FAILED
             reply(answer)
 

@@ -118,10 +118,11 @@ class HealthServicer:
             raise NotFoundError(f"there is no service {request.service[:200]!r} here; omit it to check the whole node")
         return health_pb2.HealthCheckResponse(status=self._status)
 
-    async def List(self, _: object, __: object) -> health_pb2.HealthListResponse:
+    async def List(self, _: object, __: object) -> Any:
         """Return the health of all services."""
-        status = health_pb2.HealthCheckResponse(status=self._status)
-        return health_pb2.HealthListResponse(statuses=dict.fromkeys(self._services, status))
+        messages: Any = health_pb2  # its type stubs lack this method's messages
+        status = messages.HealthCheckResponse(status=self._status)
+        return messages.HealthListResponse(statuses=dict.fromkeys(self._services, status))
 
     async def Watch(
         self, request: health_pb2.HealthCheckRequest, context: Any

@@ -15,7 +15,7 @@ import time
 from collections import Counter, deque
 from collections.abc import Awaitable, Coroutine
 from dataclasses import dataclass
-from typing import Any, NamedTuple, Self, TypeVar
+from typing import Any, NamedTuple, Self
 from urllib.parse import unquote
 
 from gossip_grpc.common.client_names import CLIENT, parse_client, printable
@@ -69,8 +69,6 @@ _REJECTIONS = frozenset(
 )
 _LIBRARIES_THAT_BACK_OFF = ("gossip-grpc-python/", "gossip-grpc-go/")
 _IDENTIFYING_METADATA = frozenset({"authorization", CLIENT, "user-agent", "x-forwarded-for"})
-
-T = TypeVar("T")
 
 
 class Identity(NamedTuple):
@@ -367,7 +365,7 @@ class Call:
         self._is_stream = True
         self.client.streams += 1
 
-    def run(self, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Awaitable[T]:
+    def run[T](self, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Awaitable[T]:
         """Await `work` in the client's turns; see `FairQueue.run`."""
         return self._table.queue.run(self._lane.flow, work, is_stream=is_stream)
 

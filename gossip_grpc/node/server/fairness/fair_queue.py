@@ -18,7 +18,7 @@ from collections.abc import Coroutine, Generator
 from heapq import heappop, heappush
 from itertools import count
 from time import perf_counter
-from typing import Any, TypeVar
+from typing import Any
 
 from gossip_grpc.common.platforms.process_data import create_work_clock
 
@@ -66,8 +66,6 @@ MIN_STEP = 0.000_03
 
 MAX_CHARGE = 0.1
 """The most seconds that a step is charged. A longer one was probably interrupted, as by a garbage collection."""
-
-T = TypeVar("T")
 
 
 class Flow:
@@ -121,7 +119,7 @@ class FairQueue:
         return self._clock() - self._step_begun >= self._slice
 
     @types.coroutine
-    def run(self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Generator[Any, None, T]:
+    def run[T](self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Generator[Any, None, T]:
         """Await `work`, with each of its steps in a turn of `lane`. A cancellation does not wait for a turn.
 
         A call keeps its place in the lane, so that old calls finish before their deadlines. A stream goes to the back
@@ -208,7 +206,7 @@ class FairQueue:
             self._schedule_slice()
         return seconds
 
-    def _wait_for_turn(self, lane: Flow, number: int) -> Generator[Any, None, None]:
+    def _wait_for_turn(self, lane: Flow, number: int) -> Generator[Any]:
         lane.parent.waiting += 1
         try:
             while True:

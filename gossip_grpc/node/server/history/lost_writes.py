@@ -14,7 +14,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import deque
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
@@ -36,8 +36,6 @@ MAX_DIVERGED_DIGESTS = 16
 """The most version vectors that are kept while the writes in them are on their way to this node."""
 
 MAX_TRACKED_MEMBERS = 10_000
-
-T = TypeVar("T")
 
 
 class _Outage(NamedTuple):
@@ -134,7 +132,7 @@ class LostWriteLog:
             self._log.warning("more writes of this node have lost than were logged", count=count)
 
 
-def _remember(by_member: dict[str, T], name: str, value: T) -> None:
+def _remember[T](by_member: dict[str, T], name: str, value: T) -> None:
     by_member.pop(name, None)
     by_member[name] = value
     if len(by_member) > MAX_TRACKED_MEMBERS:

@@ -11,7 +11,7 @@ import contextlib
 from collections.abc import AsyncIterator, Iterator, Sequence
 from functools import partial
 from itertools import compress, islice
-from typing import Any, TypeVar
+from typing import Any
 
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS
 from gossip_grpc.core.conditions.changes import find_last_writes
@@ -55,10 +55,6 @@ _MAX_REMOVAL_LOOKUPS = 20_000
 
 _ENTRIES_PER_STEP = 1_000
 """Number of entries that are validated before yielding to other tasks."""
-
-W = TypeVar(
-    "W", set_pb2.SetServiceAddResponse, set_pb2.SetServiceAddEphemeralResponse, set_pb2.SetServiceRemoveResponse
-)
 
 
 class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
@@ -300,7 +296,9 @@ async def _decode_batch(node: RunningNode, request: kv_pb2.KeyValueServicePutMan
     return entries
 
 
-def _with_dots(response: W, records: list[Record]) -> tuple[W, list[Dot]]:
+def _with_dots[
+    W: (set_pb2.SetServiceAddResponse, set_pb2.SetServiceAddEphemeralResponse, set_pb2.SetServiceRemoveResponse)
+](response: W, records: list[Record]) -> tuple[W, list[Dot]]:
     """Return a response with the dots of its last writes. Its session covers the others, as a client's token would."""
     response.session.complete.extend(map(common.encode_dot, records[-MAX_EXACT_DOTS - 1 : -MAX_EXACT_DOTS]))
     return response, [record.dot for record in records[-MAX_EXACT_DOTS:]]

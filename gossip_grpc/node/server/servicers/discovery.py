@@ -9,7 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, suppress
 from functools import partial
 from ipaddress import ip_address
-from typing import Any, TypeVar
+from typing import Any
 
 from gossip_grpc.common.partitions import PARTITIONED_STATUSES
 from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX
@@ -43,8 +43,6 @@ SESSION_WAIT_TIMEOUT = 0.5
 
 NEW_HOLDER_TIMEOUT = 0.5
 """Seconds for which a further holder of an instance waits until the nodes of the other holders know of it."""
-
-_T = TypeVar("_T")
 
 
 def _connection_of(context: Any) -> str:
@@ -282,7 +280,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         await self._catch_up_briefly(request, context)
         return found
 
-    async def _write_durably(self, work: Callable[[float], _T], context: Any) -> _T:
+    async def _write_durably[T](self, work: Callable[[float], T], context: Any) -> T:
         durability = self._node.resolve_durability(common_pb2.DURABILITY_UNSPECIFIED)
         result = self._node.apply_write(work, context, waits_for_disk=durability == common_pb2.DURABILITY_DISK)
         await self._node.wait_durable(durability)

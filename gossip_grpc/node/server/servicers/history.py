@@ -222,7 +222,7 @@ def _apply_token(token: bytes, selection: ReadRequest) -> str:
     try:
         node_id, selection.after_key, rank = json.loads(token)
         selection.after_rank = bytes.fromhex(rank)
-    except (ValueError, TypeError, RecursionError):
+    except ValueError, TypeError, RecursionError:
         raise LocalError("page_token does not belong to this listing", field="page_token") from None
     return str(node_id)
 

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from google.protobuf.message import Message
 
@@ -12,10 +12,8 @@ from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.wire import common
 
-M = TypeVar("M", bound=Message)
 
-
-async def write_removal(
+async def write_removal[M: Message](
     node: RunningNode, request: Any, context: Any, verb: Callable[[float], tuple[M, Sequence[Dot]]]
 ) -> M:
     """Like `RunningNode.write`, for a verb that also returns the dots of the earlier removals.

@@ -11,7 +11,7 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
-from typing import Any, Generic, NamedTuple, TypeVar
+from typing import Any, NamedTuple
 
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.node.response_budget import Reservation
@@ -40,9 +40,6 @@ class BatchedCall(BatchedCaller):
     task: asyncio.Task[None] | None = None
     commit: _Commit | None = None
     reservation: Reservation | None = None
-
-
-C = TypeVar("C", bound=BatchedCall)
 
 
 class _Commit(NamedTuple):
@@ -81,7 +78,7 @@ class CommitWaits:
         responses.clear()  # the calls refer to their commit
 
 
-class Batch(ABC, Generic[C]):
+class Batch[C: BatchedCall](ABC):
     """The open unary calls of one lane of the fair queue. A transport's subclass sends their responses.
 
     Each call ends in exactly one of `finish_call`, `fail_call` and `cancel_call`.

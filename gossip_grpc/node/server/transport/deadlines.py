@@ -4,15 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Hashable
-from typing import Generic, TypeVar
 
 CALL_RESOLUTION = 0.01
 """Seconds by which a call may outlive its deadline."""
 
-T = TypeVar("T", bound=Hashable)
 
-
-class Deadlines(Generic[T]):
+class Deadlines[T: Hashable]:
     """Calls `on_due` with each item at most `resolution` seconds after its deadline."""
 
     def __init__(self, on_due: Callable[[T], None], resolution: float = CALL_RESOLUTION) -> None:

@@ -11,7 +11,7 @@ import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
 from functools import partial
-from typing import Any, Self, TypeAlias, TypeVar
+from typing import Any, Self
 
 import grpc
 import grpc.aio
@@ -33,8 +33,6 @@ MIN_KEEPALIVE_INTERVAL, MAX_KEEPALIVE_INTERVAL = 1.0, 3600.0
 KEEPALIVE_SLOTS = 10
 """Keepalives are sent at only this many moments of each interval, because waking up costs more than sending one."""
 
-T = TypeVar("T")
-
 
 class _PeerCall:
     """Replaces a `Call` on the listener for peers, whose calls run at once and have no quota."""
@@ -51,13 +49,13 @@ class _PeerCall:
 
     def close(self) -> None: ...
 
-    def run(self, work: Coroutine[Any, Any, T], *, is_stream: bool) -> Awaitable[T]:
+    def run[T](self, work: Coroutine[Any, Any, T], *, is_stream: bool) -> Awaitable[T]:
         return work
 
 
 _PEER_CALL = _PeerCall()
 
-_Call: TypeAlias = Call | _PeerCall
+type _Call = Call | _PeerCall
 
 
 class Handlers(grpc.GenericRpcHandler):

@@ -102,7 +102,7 @@ class RawClient:
                 try:
                     first, flags, stream = struct.unpack(">IBI", await self.reader.readexactly(9))
                     self._record(Frame(first & 255, flags, stream, await self.reader.readexactly(first >> 8)))
-                except (asyncio.IncompleteReadError, ConnectionError):
+                except asyncio.IncompleteReadError, ConnectionError:
                     self.is_closed = True
 
     async def wait_closed(self):

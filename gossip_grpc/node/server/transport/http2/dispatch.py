@@ -129,7 +129,7 @@ async def _reject_call(
 async def _run_handler(serve: Callable[[None, Stream], Awaitable[bytes | None]], stream: Stream) -> None:
     try:
         stream.finish(await serve(None, stream))
-    except (grpc.aio.AbortError, asyncio.CancelledError):
+    except grpc.aio.AbortError, asyncio.CancelledError:
         pass  # a cancelled task keeps its traceback, whose frames refer to the task and to the connection
     except Exception as error:  # noqa: BLE001  the caller must get a status
         get_logger().error("handler failed", error=repr(error), exc_info=error)

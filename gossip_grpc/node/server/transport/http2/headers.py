@@ -6,13 +6,13 @@ import base64
 import binascii
 from collections.abc import Iterable
 from math import inf
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 from urllib.parse import quote
 
 from grpc import StatusCode
 
-Headers: TypeAlias = tuple[tuple[bytes, bytes], ...]
-Metadata: TypeAlias = Iterable[tuple[str, str | bytes]]
+type Headers = tuple[tuple[bytes, bytes], ...]
+type Metadata = Iterable[tuple[str, str | bytes]]
 
 MAX_METADATA_BYTES = 16 << 10
 """gRPC's limit on a call's headers, each of which counts `HEADER_OVERHEAD` besides its name and value."""

@@ -102,7 +102,7 @@ class Http2Listener:
                 for _ in range(ACCEPTS_PER_STEP - 1):
                     self._admit_socket(*listening.accept())
                 await asyncio.sleep(0)
-            except (BlockingIOError, ConnectionError):
+            except BlockingIOError, ConnectionError:
                 pass
             except OSError:
                 await asyncio.sleep(ACCEPT_RETRY_DELAY)

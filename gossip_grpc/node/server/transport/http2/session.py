@@ -285,7 +285,7 @@ class Session:
                     h2.send_data(stream_id, data)
                 if trailers is not None:
                     h2.send_trailers(stream_id, trailers)
-        except (ngh2.StreamProtocolError, ValueError):  # the stream has been reset, and its event is yet to come
+        except ngh2.StreamProtocolError, ValueError:  # the stream has been reset, and its event is yet to come
             return
         if trailers is not None:
             self._unread.add(stream)
