@@ -29,12 +29,14 @@ GATE = (
 )
 
 SHELL_TOOLS = "awk bash cat cut dirname env git grep mkdir mktemp nice rm sed seq sh sleep tee"
-NEEDED_PROGRAMS = re.findall(r"^ *need ([^/\s]+) ", (ROOT / ".ci/system-packages").read_text(), re.MULTILINE)
+NEEDED_PROGRAMS = re.findall(
+    r"^ *(?:need|require) ([^/\s]+) ", (ROOT / ".ci/system-packages").read_text(), re.MULTILINE
+)
 """Without those that are named by a path, because a stand-in would overwrite the installed program."""
 
 # It fails if its call matches $FAIL, and runs $SIDE_EFFECT.
 RECORDER = """#!/bin/sh
-call=$(echo "${0##*/} $*" | sed -E 's/ (VENV|PYTHON)=[^ ]*//g')
+call="${0##*/} $*"
 echo "$call" >>"$CALLS"
 echo "=== 1 passed ==="
 eval "$SIDE_EFFECT"
@@ -163,11 +165,19 @@ def test_all_tests_run_by_name_or_resume_until_a_file_changes(repository):
 
 @pytest.mark.parametrize("variables", [{}, {"CI": "true"}, {"INSTALL_PACKAGES": "1"}], ids=str)
 def test_a_system_package_is_installed_only_in_ci_or_on_request(repository, variables):
-    (repository.programs / "mvn").unlink()
-    done = repository.run("run", **variables)
+    (make := repository.programs / "make").unlink()
+    install = f'case $call in *"apt-get install"*) {shutil.which("cp")} "$0" {make} ;; esac'
+    done = repository.run("run", SIDE_EFFECT=install, **variables)
     installs = [call.split()[-1] for call in done.calls if "apt-get install" in call]
-    assert (installs, done.returncode) == ((["maven"], 0) if variables else ([], 1))
-    assert variables or "sudo apt-get install maven" in done.stderr
+    assert (installs, done.returncode) == ((["make"], 0) if variables else ([], 1))
+    assert variables or "sudo apt-get install make" in done.stderr
+
+
+def test_a_missing_compiler_is_named_and_not_taken_from_debian(repository):
+    (repository.programs / "mvn").unlink()
+    done = repository.run("run", CI="true")
+    assert (done.returncode, done.calls) == (1, [])
+    assert "install Maven 3.10 or newer first" in done.stderr
 
 
 def test_the_release_check_reports_each_result_and_resumes_until_the_tree_changes(repository):
