@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from gossip_grpc.client import own_writes
-from gossip_grpc.client.own_writes import OwnWrites, WriteLog
+from gossip_grpc.client.own_writes import Bystanders, OwnWrites, WriteLog
 from gossip_grpc.core.copies import retirement, waits
 from gossip_grpc.core.copies.retirement import Retirement, Retirements
 from gossip_grpc.core.copies.unconfirmed import UnconfirmedCounts
@@ -24,7 +24,10 @@ def wait_without_own_writes() -> list[Patch]:
 
 def reported_loss_forgotten() -> list[Patch]:
     """A client drops a lost write with its first error, so that a repeated wait succeeds."""
-    return [(WriteLog, "on_loss_reported", lambda self, lost: self.summarize(without=lost))]
+    return [
+        (WriteLog, "on_loss_reported", lambda self, lost: self.summarize(without=lost)),
+        (Bystanders, "on_loss_reported", lambda self, lost, writes: None),
+    ]
 
 
 def version_vector_hides_a_loss() -> list[Patch]:
