@@ -152,7 +152,7 @@ class _RequestValidator:
         if given is None:
             return None
         is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
-        if not is_map and not _is_repeated(field):
+        if not is_map and not field.is_repeated:
             return self._check_value(field, given, path)
         if not isinstance(given, dict if is_map else list):
             raise _field_error(path, given, 'an object such as {"name": "text"}' if is_map else "a list")
@@ -191,11 +191,6 @@ def _is_empty(given: Any) -> bool:
     return given is None or given is False or given in ("", [], {})
 
 
-def _is_repeated(field: Any) -> bool:
-    """Newer versions of protobuf have replaced `label` with `is_repeated`."""
-    return bool(field.is_repeated if hasattr(field, "is_repeated") else field.label == field.LABEL_REPEATED)
-
-
 def _check_scalar(field: Any, given: Any, path: str) -> Any:
     if field.type == FieldDescriptor.TYPE_BOOL:
         word = parsing.match_choice(str(given), ("off", "on")) if isinstance(given, str | int) else None
@@ -204,8 +199,11 @@ def _check_scalar(field: Any, given: Any, path: str) -> Any:
         return word == "on"
     if field.cpp_type == FieldDescriptor.CPPTYPE_STRING and not isinstance(given, str):
         raise _field_error(path, given, "a string" if field.type == FieldDescriptor.TYPE_STRING else "a base64 string")
-    if field.type == FieldDescriptor.TYPE_BYTES and not _BASE64.fullmatch(given):
-        raise FieldError(path, "is not base64; encode the bytes, or send text in the field `text`")
+    if field.type == FieldDescriptor.TYPE_BYTES:
+        if not _BASE64.fullmatch(given):
+            raise FieldError(path, "is not base64; encode the bytes, or send text in the field `text`")
+        # protobuf decodes it as URL-safe, and Python warns that it will drop these two characters there.
+        return given.replace("+", "-").replace("/", "_")
     if field.cpp_type in _INTEGERS:
         low, high = _INTEGERS[field.cpp_type]
         try:
