@@ -693,7 +693,12 @@ async def workloads(world: World, seed: int, pause: float = PAUSE) -> AsyncItera
         task.add_done_callback(made.ended_streams.append)
     try:
         # A stream that has started resumes by itself after any fault.
-        await asyncio.gather(*(event.wait() for event in begun))
+        all_begun = asyncio.gather(*(event.wait() for event in begun))
+        await asyncio.wait([all_begun, *tasks], return_when=asyncio.FIRST_COMPLETED)
+        if not all_begun.done():
+            all_begun.cancel()
+            await asyncio.gather(*(task for task in tasks if task.done()))  # raises the stream's error
+            raise AssertionError("a stream has ended before all had begun")
         yield made
     finally:
         for task in tasks:
