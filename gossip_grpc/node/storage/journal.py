@@ -594,6 +594,10 @@ def _read_verified_state(database: sqlite3.Connection) -> dict[str, Any]:
         raise _DamagedError(f"its state is damaged: {error}") from error
     if verdict != "ok":
         raise _DamagedError(verdict)
+    # That check finds a row that a partial index lacks, but not an entry whose row has lost its mark.
+    count = "(SELECT count(*) FROM versions {} WHERE is_displaced)".format
+    if database.execute(f"SELECT {count('INDEXED BY displaced')} != {count('NOT INDEXED')}").fetchone()[0]:
+        raise _DamagedError("its displaced rows differ from their index")
     if state.pop("checksum", None) not in (None, crc32(json.dumps(state).encode())):
         raise _DamagedError("the checksum of its state does not match")
     return state

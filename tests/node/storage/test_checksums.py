@@ -330,6 +330,18 @@ def test_a_journal_returns_its_exact_rows_or_reports_the_loss(tmp_path, flips):
     assert reported > flips // 3
 
 
+@pytest.mark.real
+def test_a_journal_notices_a_row_that_is_no_longer_marked_as_displaced(tmp_path):
+    path = tmp_path / "history.db"
+    read_journal(path, [Row("k", b"\0", time.time(), True, b"author", b"version", b"value")])
+    types = b"\x0f\x0e\x07"  # of the columns before it. SQLite stores 1 as the type 9, and 0 as 8
+    content = path.read_bytes()
+    assert content.count(types + b"\x09") == 1
+    path.write_bytes(content.replace(types + b"\x09", types + b"\x08"))
+    with pytest.raises(JournalError):
+        read_journal(path)
+
+
 async def test_a_node_names_the_sqlite_that_it_needs(tmp_path, monkeypatch):
     monkeypatch.setattr(sqlite3, "sqlite_version_info", (3, 24, 0))
     for settings in ({"data_dir": str(tmp_path)}, {"history_prefixes": "*"}):
