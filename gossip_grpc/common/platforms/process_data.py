@@ -57,9 +57,10 @@ def read_cgroup_limits(root: Path) -> list[int]:
 def list_threads() -> dict[str, str]:
     """Return the names of all threads, including native ones, by thread ID. Empty unless `HAS_THREAD_NAMES`."""
     threads = {}
-    for path in Path("/proc/self/task").glob("*/comm") if HAS_THREAD_NAMES else ():
+    # `glob` would import a module during a client's first call, which a signal handler could meet half done.
+    for path in Path("/proc/self/task").iterdir() if HAS_THREAD_NAMES else ():
         with suppress(OSError):  # the thread has just exited
-            threads[path.parent.name] = path.read_text(encoding="utf-8", errors="replace")
+            threads[path.name] = (path / "comm").read_text(encoding="utf-8", errors="replace")
     return threads
 
 
