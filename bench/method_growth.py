@@ -187,7 +187,8 @@ async def measure_costs(size: int, others: int, runs: int) -> dict[str, Cost]:
                 if method.startswith(("Delete", "Remove", "Reset", "Deregister")) or name == "KeyValueService.List":
                     await _write_data(node, "own", size, [service])
                 if method == "Unlock":
-                    return prepare(name, token=(await prepare("LockService.Lock")()).hold.token)
+                    hold = {"name": "own/released", "holder": str(time.monotonic_ns())}  # each hold needs a new ID
+                    return prepare(name, **hold, token=(await prepare("LockService.Lock", **hold)()).hold.token)
                 return prepare(name)
 
             await node.wait_ready()
