@@ -112,6 +112,7 @@ ELSEWHERE = {
     "node/storage/files.py": "the database",
     "node/storage/writer.py": "likewise",
     "node/storage/log_frames.py": "its write-ahead log",
+    "node/storage/log_marker.py": "its marker of that log",
     "node/storage/backup_files.py": "a backup",
     "node/storage/journal.py": "the journal of the history",
     "node/web/page.py": "the page of the package",

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import os
-import signal
 import subprocess
 import sys
 import threading
@@ -173,16 +172,16 @@ def test_a_network_leaves_nothing_behind_and_removes_what_a_killed_run_left(netw
         assert "switch" in {thread.name for thread in threading.enumerate()}
     assert "switch" not in {thread.name for thread in threading.enumerate()}
     assert networks.leftovers(os.getpid()) == []
-    killed = os.fork()
-    if killed == 0:
-        network = Network().__enter__()
-        network.delay(network.add(), network.add(), 0.1)
-        os.kill(os.getpid(), signal.SIGKILL)
-    os.waitid(os.P_PID, killed, os.WEXITED | os.WNOWAIT)  # until it is waited for, others take it for alive
-    assert len(networks.leftovers(killed)) > 1
-    os.waitpid(killed, 0)
+    program = """import os, signal
+from tests.support.networks import Network
+network = Network().__enter__()
+network.delay(network.add(), network.add(), 0.1)
+os.kill(os.getpid(), signal.SIGKILL)"""
+    with subprocess.Popen([sys.executable, "-c", program], cwd=Path(__file__).parents[3]) as killed:
+        os.waitid(os.P_PID, killed.pid, os.WEXITED | os.WNOWAIT)  # until it is waited for, others take it for alive
+        assert len(networks.leftovers(killed.pid)) > 1
     with Network():
-        assert networks.leftovers(killed) == []
+        assert networks.leftovers(killed.pid) == []
 
 
 def test_networks_that_begin_at_once_do_not_disturb_each_other(networks_possible: None) -> None:

@@ -24,6 +24,7 @@ async def test_the_parts_explain_the_memory_that_writes_allocate() -> None:
     async with Node(config()) as node, node.kv.mirror("flags/") as flags:
         await node.kv.put("flags/a", "first")
         before = (await node.status()).memory
+        gc.collect()  # empties Python's free lists, whose reuse tracemalloc would not see
         tracemalloc.start()
         try:
             for number in range(500):
