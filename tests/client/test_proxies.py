@@ -19,6 +19,7 @@ from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing, contextmanager, suppress
 from datetime import UTC, datetime
+from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any
 from unittest.mock import Mock
@@ -349,8 +350,10 @@ def proxy(request: pytest.FixtureRequest, node: BlockingNode, tmp_path: Path, pa
 
 def passes_on(address: str) -> bool:
     """Whether a proxy has read all of its configuration."""
-    with suppress(OSError), urllib.request.urlopen(f"http://{address}/readyz", timeout=DEADLINE):
-        return True
+    with suppress(OSError, HTTPException), closing(HTTPConnection(address, timeout=DEADLINE)) as connection:
+        connection.request("GET", "/readyz")
+        with connection.getresponse() as response:
+            return response.status == 200
     return False
 
 
