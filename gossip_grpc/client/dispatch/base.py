@@ -35,7 +35,7 @@ if TYPE_CHECKING:
 
 _WaitRequest = cluster_pb2.ClusterServiceWaitForCopiesRequest
 
-type RetryState = "Attempts | ResumableStream[Any]"
+type RetryState = Attempts | ResumableStream[Any]
 
 
 class BaseDispatcher(ABC):

@@ -43,7 +43,7 @@ CLOSED = "it is closed"
 """Values of `problem` before the stream has started, and after it is closed."""
 
 
-type _Started = "Future[None] | asyncio.Future[None]"
+type _Started = Future[None] | asyncio.Future[None]
 """Completes when the stream first works, or first fails."""
 
 _WORKER_TASK: ContextVar[object] = ContextVar("holder", default=None)

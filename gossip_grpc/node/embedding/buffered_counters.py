@@ -50,7 +50,7 @@ class BufferedCalls:
     def attach(self, hits: HitBuffer, store: Store) -> None:
         """Use the buffer of a node that has started. The buffer relies on the GIL, and records no traces."""
         self._hits, self._store = hits, store
-        if not self._is_traced and sys._is_gil_enabled():  # noqa: SLF001  documented
+        if not self._is_traced and sys._is_gil_enabled():  # noqa: SLF001  public, despite its underscore
             self._process = current_process()
 
     def detach(self) -> None:

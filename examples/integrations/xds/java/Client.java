@@ -30,6 +30,6 @@ void main() throws InterruptedException {
     } catch (StatusRuntimeException error) {
       IO.println(error.getStatus().getCode());
     }
-    Thread.sleep(100);
+    Thread.sleep(100); // paces the calls, so that a person can read the output
   }
 }
