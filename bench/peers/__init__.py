@@ -17,6 +17,9 @@ from gossip_grpc.node.embedding.node import run_loop
 SIZES = [int(size) for size in os.environ.get("GOSSIP_BENCH_PEERS", "20,40").split(",")]
 """The cluster sizes to measure."""
 
+SYSTEMS = os.environ.get("GOSSIP_BENCH_SYSTEMS", "gossip-grpc,memberlist,serf,chitchat").split(",")
+"""The columns. `programs.NODES` also has aiocluster."""
+
 WRITES = 10
 BUSY = 4
 WARM_UP = 3.0
@@ -60,9 +63,9 @@ async def _measure(name: str, command: list[str], count: int, runs: int) -> list
 
 def run(runs: int) -> list[Measurement]:
     found: list[Measurement] = []
-    for name, build in programs.NODES.items():
+    for name in SYSTEMS:
         try:
-            command = list(build())
+            command = list(programs.NODES[name]())
         except programs.Missing as missing:
             print(f"{name} is skipped: {missing}", file=sys.stderr)
         else:
