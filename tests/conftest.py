@@ -30,9 +30,6 @@ sys.dont_write_bytecode = False
 # The C core of gRPC writes to stderr by itself, and reads this when the first channel or server is made.
 os.environ.setdefault("GRPC_VERBOSITY", "NONE")
 
-# Daemons of different tests must not share ./gossip-data. `--data-dir` overrides this.
-os.environ["DEFAULT_GOSSIP_IN_MEMORY"] = "on"
-
 # Background jobs and nohup ignore some signals, and child processes inherit that. Tests send these signals to their
 # children, so install a handler: a handled signal is reset to its default in a child.
 for number in (signal.SIGINT, *CONTROL_SIGNALS):

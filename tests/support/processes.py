@@ -15,6 +15,10 @@ from typing import Any, Self
 from gossip_grpc.client import AsyncClient
 from tests.support.settling import wait_until_settled
 
+# Daemons of different tests, or of different runs of a program such as `make compare`, must not share ./gossip-data.
+# `--data-dir` overrides this.
+os.environ["DEFAULT_GOSSIP_IN_MEMORY"] = "on"
+
 DEADLINE = 180.0
 """Timeout in seconds for every wait. It is generous, and never a measure of speed."""
 
