@@ -20,11 +20,9 @@ import sys
 import tempfile
 import time
 from collections.abc import AsyncIterator, Iterator, Sequence
-from concurrent.futures import ProcessPoolExecutor
 from dataclasses import replace
 from itertools import permutations
 
-from bench.children import exit_on_sigterm
 from bench.peers import programs
 from bench.peers.daemons import DaemonMember, daemon_command
 from bench.peers.nodes import CONCURRENT_STARTS, Member
@@ -241,18 +239,10 @@ def _select_systems(*others: str) -> Iterator[tuple[str, Commands]]:
             print(f"{name} is skipped: {missing}", file=sys.stderr)
 
 
-def _run_system(who: str, commands: Commands, runs: int) -> list[Measurement]:
-    return asyncio.run(_measure_detection(who, commands, runs))
-
-
 def run_detection(runs: int) -> list[Measurement]:
-    """Run the systems at the same time, because they mostly wait. A process can have only one network."""
-    systems = dict(_select_systems("memberlist", "serf", "chitchat"))
-    with ProcessPoolExecutor(max(len(systems), 1), initializer=exit_on_sigterm) as pool:
-        results = {name: pool.submit(_run_system, name, commands, runs) for name, commands in systems.items()}
     found = []
-    for name, result in results.items():
-        found += result.result()
+    for name, commands in _select_systems("memberlist", "serf", "chitchat"):
+        found += asyncio.run(_measure_detection(name, commands, runs))
         for what, (fault, count) in FAILURES.items() if name == "gossip-grpc" else ():
             found.append(
                 _report("simulated", what, "s", [simulate_failure(fault, count, HOSTS, seed) for seed in range(runs)])
