@@ -9,7 +9,6 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import json
-import os
 import statistics
 import subprocess
 import sys
@@ -24,7 +23,6 @@ from bench.cluster import one_node
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_most
 
-REDIS_PY = "redis==6.4.0"
 BASELINE = "redis-py"
 CALLERS = (BASELINE, "mirror", "Node", "BlockingNode", "Client", "AsyncClient")
 OPERATIONS = ("get", "put", "counter add", "limit")
@@ -58,22 +56,12 @@ class Sample(NamedTuple):
     cluster_cpu: float
 
 
-def _install_redis_py() -> str:
-    """Install redis-py below build/, and return its directory. The package itself does not depend on it."""
-    directory = programs.BUILD / REDIS_PY.replace("==", "-")
-    if not directory.exists():
-        command = [programs.server("uv"), "pip", "install", "--python", sys.executable, "--target", str(directory)]
-        subprocess.run([*command, REDIS_PY], check=True)
-    return str(directory)
-
-
 @contextlib.asynccontextmanager
-async def _start_caller(kind: str, address: str, library: str) -> AsyncIterator[asyncio.subprocess.Process]:
+async def _start_caller(kind: str, address: str) -> AsyncIterator[asyncio.subprocess.Process]:
     process = await asyncio.create_subprocess_exec(
         *(sys.executable, "-m", "bench.caller", kind, address),
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
-        env=os.environ | {"PYTHONPATH": library},
     )
     watch = ExitWatch(f"the caller {kind}", process.pid)
     try:
@@ -107,15 +95,12 @@ async def _sample(
 
 
 async def _collect_samples(runs: int, operations: Sequence[str]) -> dict[tuple[str, str], list[Sample]]:
-    library = await asyncio.to_thread(_install_redis_py)
     samples: dict[tuple[str, str], list[Sample]] = defaultdict(list)
     async with servers.redis() as redis, one_node() as daemon, contextlib.AsyncExitStack() as stack:
         await daemon.client.kv.put_many((f"get/{number}", VALUE) for number in range(KEYS))
         addresses = {BASELINE: redis.address, "Node": daemon.peer_address, "BlockingNode": daemon.peer_address}
         callers = {
-            kind: await stack.enter_async_context(
-                _start_caller(kind, addresses.get(kind, daemon.client_address), library)
-            )
+            kind: await stack.enter_async_context(_start_caller(kind, addresses.get(kind, daemon.client_address)))
             for kind in CALLERS
         }
         nodes = [daemon.pid, callers["Node"].pid, callers["BlockingNode"].pid]
