@@ -58,9 +58,10 @@ def list_threads() -> dict[str, str]:
     """Return the names of all threads, including native ones, by thread ID. Empty unless `HAS_THREAD_NAMES`."""
     threads = {}
     # `glob` would import a module during a client's first call, which a signal handler could meet half done.
-    for path in Path("/proc/self/task").iterdir() if HAS_THREAD_NAMES else ():
-        with suppress(OSError):  # the thread has just exited
-            threads[path.name] = (path / "comm").read_text(encoding="utf-8", errors="replace")
+    with suppress(OSError):  # a Linux without /proc
+        for path in Path("/proc/self/task").iterdir() if HAS_THREAD_NAMES else ():
+            with suppress(OSError):  # the thread has just exited
+                threads[path.name] = (path / "comm").read_text(encoding="utf-8", errors="replace")
     return threads
 
 

@@ -15,7 +15,7 @@ import pytest
 from gossip_grpc.common.platforms import children, locks
 from gossip_grpc.common.platforms.file_limit import is_short_of_files, raise_file_limit
 from gossip_grpc.common.platforms.interfaces import list_addresses
-from gossip_grpc.common.platforms.process_data import create_work_clock, resident_bytes
+from gossip_grpc.common.platforms.process_data import create_work_clock, list_threads, resident_bytes
 from gossip_grpc.process.runtime.sockets import listening_socket
 from tests.support.nodes import wait_until
 from tests.support.processes import DEADLINE
@@ -68,6 +68,15 @@ def test_a_port_with_a_listener_cannot_be_bound_again() -> None:
 
 def test_the_interfaces_include_loopback() -> None:
     assert "127.0.0.1" in [str(address.ip) for address in list_addresses()]
+
+
+def test_a_process_without_proc_lists_no_threads(monkeypatch) -> None:
+    def fail(path):
+        raise FileNotFoundError(path)
+
+    with monkeypatch.context() as patch:
+        patch.setattr("os.scandir", fail)
+        assert list_threads() == {}
 
 
 def test_the_process_knows_its_memory_and_its_files() -> None:
