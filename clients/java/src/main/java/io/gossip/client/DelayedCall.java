@@ -9,6 +9,7 @@ import io.grpc.Deadline;
 import io.grpc.ForwardingClientCallListener;
 import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
+import io.grpc.Status;
 import java.util.ArrayDeque;
 import java.util.Queue;
 import java.util.function.Consumer;
@@ -41,6 +42,12 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
       public void onMessage(R response) {
         Calls.recordWrite(receipt, method, response);
         super.onMessage(response);
+      }
+
+      @Override
+      public void onClose(Status status, Metadata trailers) {
+        // As the cause, a GossipException keeps Spring from taking a broken connection for that of a browser.
+        super.onClose(status.getCause() == null ? status : status.withCause(GossipException.from(status.asException(trailers))), trailers);
       }
     };
     connection.whenLinked(deadline, search, link -> context.run(() -> connect(link, recording, headers)), error -> fail(listener, error));

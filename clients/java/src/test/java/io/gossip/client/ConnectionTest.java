@@ -2,6 +2,7 @@ package io.gossip.client;
 
 import static org.junit.jupiter.api.Assertions.assertEquals;
 import static org.junit.jupiter.api.Assertions.assertFalse;
+import static org.junit.jupiter.api.Assertions.assertThrows;
 import static org.junit.jupiter.api.Assertions.assertTrue;
 
 import io.gossip.v1.ClusterServiceGrpc;
@@ -13,14 +14,17 @@ import io.gossip.v1.KeyValueServiceGrpc;
 import io.gossip.v1.SyncStatus;
 import io.grpc.Server;
 import io.grpc.Status;
+import io.grpc.StatusRuntimeException;
 import io.grpc.netty.shaded.io.grpc.netty.NettyServerBuilder;
 import io.grpc.stub.StreamObserver;
 import java.io.IOException;
 import java.net.InetAddress;
 import java.net.InetSocketAddress;
 import java.net.ServerSocket;
+import java.net.Socket;
 import java.time.Duration;
 import java.util.List;
+import java.util.concurrent.CopyOnWriteArrayList;
 import java.util.concurrent.atomic.AtomicInteger;
 import org.junit.jupiter.api.AfterEach;
 import org.junit.jupiter.api.BeforeEach;
@@ -102,6 +106,49 @@ class ConnectionTest {
       }
       assertTrue(lost.describe("a:1").getMessage().replace('-', ' ').contains(problem));
     }
+  }
+
+  @Test
+  void theStreamOfAStubHidesABrokenConnectionFromSpringToo() throws IOException {
+    var accepted = new CopyOnWriteArrayList<Socket>();
+    try (var proxy = new ServerSocket(0, 50, InetAddress.getLoopbackAddress());
+        var client = GossipClient.builder().addresses("127.0.0.1:" + proxy.getLocalPort()).build()) {
+      runUntilClosed(() -> {
+        while (!proxy.isClosed()) {
+          var front = proxy.accept();
+          var back = new Socket(InetAddress.getLoopbackAddress(), survivor.getPort());
+          front.setSoLinger(true, 0); // so that closing it resets the connection
+          accepted.add(front);
+          runUntilClosed(() -> front.getInputStream().transferTo(back.getOutputStream()));
+          runUntilClosed(() -> back.getInputStream().transferTo(front.getOutputStream()));
+        }
+      });
+      var stream = ClusterServiceGrpc.newBlockingStub(client.channel()).watchNode(ClusterServiceWatchNodeRequest.getDefaultInstance());
+      assertEquals("a", stream.next().getNodeId());
+      for (var front : accepted) {
+        front.close();
+      }
+      Throwable error = assertThrows(StatusRuntimeException.class, stream::hasNext);
+      assertTrue(GossipException.from(error).getStatus().getCause().getMessage().contains("Connection reset"));
+      while (error.getCause() != null) {
+        error = error.getCause();
+      }
+      assertFalse(error.getMessage().matches("(?i).*(connection reset|broken pipe).*"), error.getMessage());
+    }
+  }
+
+  private interface SocketWork {
+    void run() throws IOException;
+  }
+
+  private static void runUntilClosed(SocketWork work) {
+    Thread.startVirtualThread(() -> {
+      try {
+        work.run();
+      } catch (IOException _) {
+        // The test has closed a socket.
+      }
+    });
   }
 
   @Test
