@@ -17,6 +17,7 @@ from gossip_grpc.client.lock_steps import MAX_POLL_SECONDS, RETRY_DELAY, HoldSta
 from gossip_grpc.client.operations import locks
 from gossip_grpc.client.results import LockInfo
 from gossip_grpc.client.runners import AsyncCallRunner, CallRunner
+from gossip_grpc.client.tasks import list_awaiting_tasks
 from gossip_grpc.errors import GossipError
 
 MAX_SLEEP = 0.25
@@ -134,15 +135,16 @@ class AsyncHold(_BaseHold):
             await self._release(MAX_WITHDRAWAL_WAIT)
             raise
         self._block = asyncio.current_task()
+        # `gather` enters in a task that ends at once. The block then runs in the nearest of these tasks that is left.
+        owners = [self._block, self._creator, *list_awaiting_tasks()]
         renewals = asyncio.create_task(_run_steps_async(self._client, self._state.renew()))
-        self._tasks = [renewals, asyncio.create_task(self._cancel_at_loss(renewals))]
+        self._tasks = [renewals, asyncio.create_task(self._cancel_at_loss(renewals, owners))]
         return self
 
-    async def _cancel_at_loss(self, renewals: asyncio.Task[None]) -> None:
+    async def _cancel_at_loss(self, renewals: asyncio.Task[None], owners: list[asyncio.Task[object] | None]) -> None:
         while (left := self.seconds_left) and not renewals.done():
             await asyncio.wait([renewals], timeout=min(left, MAX_SLEEP))
-        if self._block is not None and self._block.done():  # `gather` and `wait_for` enter in a task of their own
-            self._block = self._creator
+        self._block = next((task for task in owners if task is not None and not task.done()), None)
         self._has_cancelled = self._block is not None and self._block.cancel()
 
     async def __aexit__(self, kind: object, *_: object) -> None:

@@ -132,6 +132,25 @@ async def test_a_loss_cancels_a_block_whose_holds_were_entered_by_other_tasks(no
     assert asyncio.current_task().cancelling() == 0
 
 
+@pytest.mark.parametrize("depth", [1, 2])
+async def test_a_loss_cancels_a_block_whose_hold_was_created_and_entered_by_a_finished_task(nodes, depth):
+    async def acquire(stack, depth):
+        if depth:
+            return (await asyncio.gather(acquire(stack, depth - 1)))[0]
+        return await stack.enter_async_context(nodes[0].lock("job", ttl=5))
+
+    async def work():
+        async with AsyncExitStack() as stack:
+            hold = await acquire(stack, depth)
+            await nodes[1].run(release_lock(hold.name, hold.token))
+            await asyncio.sleep(DEADLINE)
+            pytest.fail("the block has outlasted its lock")
+
+    with pytest.raises(LockLostError):
+        await asyncio.create_task(work())
+    assert asyncio.current_task().cancelling() == 0
+
+
 async def test_a_loss_spares_the_creator_of_a_hold_that_another_task_works_under(nodes):
     async def work(unentered):
         async with unentered as hold:
