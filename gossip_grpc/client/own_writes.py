@@ -8,13 +8,14 @@ from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from contextvars import ContextVar
 from operator import itemgetter
 from weakref import WeakKeyDictionary
 
 from gossip_grpc.client.results import Dot, Origin, Session
+from gossip_grpc.client.tasks import list_awaiting_tasks
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, EventRange, join, join_events
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 
@@ -131,9 +132,13 @@ class Bystanders:
 
     Any of them may have left its writes to `asyncio.gather` or to a thread pool, and then its own log lacks them. So
     each keeps the lost writes, until one of its waits has reported a loss and a write has followed.
+
+    Args:
+        list_callers: returns the threads or tasks for which the current one waits.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, list_callers: Callable[[], Iterable[object]]) -> None:
+        self._list_callers = list_callers
         self._logs: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
         self._told: WeakKeyDictionary[object, None] = WeakKeyDictionary()
         self._has_shared = False  # since the last write
@@ -145,7 +150,7 @@ class Bystanders:
             for caller in (*threading.enumerate(), *(asyncio.all_tasks(loop) if loop else ())):
                 self._logs.setdefault(caller, WriteLog()).add(writes)
             self._has_shared = True
-        self._told[_find_caller()] = None
+        self._told.update(dict.fromkeys(self._list_callers()))
 
     def on_write(self) -> None:
         """Release the callers that have had a report."""
@@ -154,10 +159,10 @@ class Bystanders:
             with suppress(KeyError):  # another thread has taken the last one
                 self._logs.pop(self._told.popitem()[0], None)
 
-    def summarize(self) -> Session:
-        """Return the writes that the current caller keeps."""
-        log = self._logs.get(_find_caller())
-        return log.summarize() if log else Session()
+    def summarize(self) -> list[Session]:
+        """Return the writes that the current callers keep."""
+        logs = map(self._logs.get, self._list_callers() if self._logs else ())
+        return [log.summarize() for log in logs if log]
 
 
 class OwnWrites:
@@ -170,7 +175,9 @@ class OwnWrites:
         self.unconfirmed = UnconfirmedEvents()
         self._all = WriteLog()
         self._by_caller: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
-        self._bystanders = Bystanders()
+        # A task may leave its wait to a new task too. That one may handle the error itself, so the task's own waits
+        # are tracked separately.
+        self._bystanders = Bystanders(lambda: [_find_caller()]), Bystanders(_list_caller_and_waiters)
 
     def add(self, token: Session) -> None:
         """Add the token of a write that the current thread or task has made."""
@@ -182,7 +189,8 @@ class OwnWrites:
         self.unconfirmed.add(token)
         self._all.add(token)
         self._find_callers_log().add(token)
-        self._bystanders.on_write()
+        for bystanders in self._bystanders:
+            bystanders.on_write()
         if report := _last_report.get():  # `gather` and `wait_for` repeat a caller's writes in new tasks
             owner, log, lost = report
             if owner is self:
@@ -190,7 +198,8 @@ class OwnWrites:
 
     def on_loss_reported(self, lost: str) -> None:
         """Record `metadata["lost"]` of an error that a wait of the current thread or task raises."""
-        self._bystanders.on_loss_reported(lost, self._all.summarize())
+        for bystanders in self._bystanders:
+            bystanders.on_loss_reported(lost, self._all.summarize())
         self._all.on_loss_reported(lost)
         log = self._find_callers_log()
         log.on_loss_reported(lost)
@@ -198,7 +207,8 @@ class OwnWrites:
 
     def build_token(self, session: Session) -> Session:
         """Return the token for a wait of the current thread or task, which also covers a session."""
-        logs = (self._all.summarize(), self._find_callers_log().summarize(), self._bystanders.summarize())
+        kept = (log for bystanders in self._bystanders for log in bystanders.summarize())
+        logs = (self._all.summarize(), self._find_callers_log().summarize(), *kept)
         tokens = (*logs, session)
         _, complete = join((), (end for token in tokens for end in token.complete))
         dots = tuple(dict.fromkeys(dot for token in tokens for dot in token.dots))
@@ -218,6 +228,10 @@ def _find_loop() -> asyncio.AbstractEventLoop | None:
 def _find_caller() -> object:
     loop = _find_loop()
     return (loop and asyncio.current_task(loop)) or threading.current_thread()
+
+
+def _list_caller_and_waiters() -> list[object]:
+    return [_find_caller(), *(list_awaiting_tasks() if _find_loop() else ())]
 
 
 def _find_demand(request: ClusterServiceWaitForCopiesRequest) -> Demand:

@@ -99,6 +99,42 @@ async def test_an_event_that_expires_in_an_outage_is_lost_until_the_caller_write
         assert await list_copies(caller) == ["b"]
 
 
+async def run_in_gather(work):
+    return (await asyncio.gather(work))[0]
+
+
+async def run_in_group(work):
+    async with asyncio.TaskGroup() as group:
+        task = group.create_task(work)
+    return task.result()
+
+
+async def run_two_tasks_deep(work):
+    return await asyncio.shield(run_in_gather(work))
+
+
+@pytest.mark.parametrize("delegate", [run_in_gather, run_in_group, run_two_tasks_deep, asyncio.create_task])
+@pytest.mark.parametrize("kind", ["client", "embedded"])
+async def test_each_task_that_leaves_its_wait_to_a_new_task_is_told_of_a_loss_once(pair, client, kind, delegate):
+    caller = pair.nodes["a"] if kind == "embedded" else client
+    turn = asyncio.Lock()
+
+    async def handle_request():
+        await caller.event.publish("orders", "1")
+        await published.wait()
+        async with turn:
+            await delegate(assert_lost(caller))
+            await caller.event.publish("orders", "1")
+            assert await delegate(list_copies(caller)) == ["b"]
+
+    published = asyncio.Barrier(4)
+    async with turn, pair.outage_of_b():
+        requests = [asyncio.create_task(handle_request()) for _ in range(3)]
+        await published.wait()
+    await asyncio.gather(*requests)
+    await assert_lost(caller)  # the reports to its tasks have not reached this one
+
+
 @pytest.mark.parametrize("kind", ["client", "embedded"])
 async def test_each_task_that_has_written_through_gather_is_told_of_a_loss_once(pair, client, kind):
     caller = pair.nodes["a"] if kind == "embedded" else client
