@@ -17,6 +17,7 @@ from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.client import Item
 from gossip_grpc.client.arguments import MIN_TTL
+from gossip_grpc.common import paths
 from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Lease, Record
@@ -99,7 +100,7 @@ def open_backup(file: IO[bytes], prefix: str, *, allow_missing_log: bool) -> Ite
             warn(doubt)
 
     path = Path(str(getattr(file, "name", "")))
-    if path.is_file():
+    if paths.is_file(path):
         check_complete(path, str(path))
         yield BackupReader(path, prefix)
         return

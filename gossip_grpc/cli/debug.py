@@ -14,6 +14,7 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, is_stdout_target, node_options
+from gossip_grpc.common import paths
 from gossip_grpc.errors import GossipError
 
 if TYPE_CHECKING:
@@ -38,7 +39,7 @@ def debug(settings: SharedOptions, file: Path, *, every: bool, force: bool) -> N
       gossip-grpc debug monday.tar.gz --all
     """
     is_piped = is_stdout_target(file)
-    if file.exists() and not force and not is_piped:
+    if paths.exists(file) and not force and not is_piped:
         fail(f"{file} already exists. Choose another name, or use --force to replace it", code=EXIT_USAGE)
     with settings.client() as client:
         target_node = client.status().node_id

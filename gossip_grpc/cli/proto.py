@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from gossip_grpc.cli.base import Command
+from gossip_grpc.common import paths
 
 _PACKAGE = Path(__file__).parents[1]
 
@@ -41,10 +42,10 @@ def proto(directory: str) -> None:
 def _read_schema() -> dict[str, bytes]:
     """Return the files that clients need, by relative path."""
     root = _PACKAGE / "proto"
-    if not root.is_dir():  # a checkout has the schema next to the package
+    if not paths.is_dir(root):  # a checkout has the schema next to the package
         root = _PACKAGE.parent / "proto"
-    paths = [*sorted(root.glob("gossip/v1/*.proto")), root / "service_config.json"]
-    return {path.relative_to(root).as_posix(): path.read_bytes() for path in paths if not path.name.startswith("peer")}
+    files = [*sorted(root.glob("gossip/v1/*.proto")), root / "service_config.json"]
+    return {path.relative_to(root).as_posix(): path.read_bytes() for path in files if not path.name.startswith("peer")}
 
 
 def _print_archive(files: dict[str, bytes]) -> None:

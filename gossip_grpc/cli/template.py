@@ -18,6 +18,7 @@ from gossip_grpc.cli.template_output import OutputFile
 from gossip_grpc.cli.template_rendering import TemplateError, compile_template
 from gossip_grpc.cli.template_signals import TemplateSignals
 from gossip_grpc.cli.template_sources import TemplateSources
+from gossip_grpc.common import paths
 from gossip_grpc.common.parsing import escape_controls
 from gossip_grpc.errors import ConfigError
 
@@ -83,7 +84,7 @@ def template(
             except Exception as error:  # noqa: BLE001 - a template may raise anything
                 text, problem = "", f"{source}: {error}"
             signals.raise_if_stopped()
-            is_final = once or target.exists()
+            is_final = once or paths.exists(target)
             if sources.update_watches() or sources.complete_batches() or sources.await_instances(must_wait=is_final):
                 continue  # the template read sources that were not loaded yet, a part of a batch, or a partial list
             sources.adopt_as_baseline(None if once or problem else partial(file.has_content, text))
@@ -108,7 +109,7 @@ def template(
 
 def _check_unsynced_target(target: Path, sync_problem: str, *, allow: bool, warns: bool) -> str:
     """Return why the data of a node that never synced must not be written; empty if it may be."""
-    if target.exists():
+    if paths.exists(target):
         reason = f"{target} is not replaced, because the node {sync_problem}; --allow-unsynced overrides this"
         return "" if allow else reason
     if warns:

@@ -11,6 +11,7 @@ from pathlib import Path
 
 from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.template_rendering import TemplateError
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.children import split_command
 from gossip_grpc.common.platforms.file_limit import inherited_file_limit
 from gossip_grpc.common.platforms.files import open_descriptor, sync_descriptor
@@ -41,7 +42,7 @@ class OutputFile:
     def has_content(self, text: str) -> bool:
         """Whether the file is readable and has this content, or does not exist and is about to get it."""
         try:
-            return not self._path.exists() or self._path.read_bytes() == text.encode()
+            return not paths.exists(self._path) or self._path.read_bytes() == text.encode()
         except OSError:
             return False
 
@@ -56,7 +57,7 @@ class OutputFile:
             path = Path(os.path.realpath(self._path))  # keeps a symlink intact
             # This marker exists from before a change until the command succeeds, so a crash cannot skip the command.
             pending = path.with_name(f".{path.name}.pending")
-            if not path.exists() or path.read_bytes() != content:
+            if not paths.exists(path) or path.read_bytes() != content:
                 self._replace_file(path, content, pending)
         except OSError as error:
             raise TemplateError(f"{self._path}: {error.strerror}; keeping the old file") from None
@@ -70,13 +71,13 @@ class OutputFile:
     def _replace_file(self, path: Path, content: bytes, pending: Path) -> None:
         name = str(path.with_name(f".{path.name}.{secrets.token_hex(4)}"))
         # A new file gets the usual permissions from the umask or the directory's default ACL.
-        number = open_descriptor(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if path.exists() else 0o666)
+        number = open_descriptor(name, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600 if paths.exists(path) else 0o666)
         try:
             with os.fdopen(number, "wb") as file:
                 file.write(content)
                 file.flush()
                 sync_descriptor(number)
-                if path.exists():
+                if paths.exists(path):
                     copy_permissions(path, number)
             if self._check:
                 self._run_command(self._check, name)

@@ -11,7 +11,7 @@ from jinja2.loaders import split_template_path
 
 from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.template_filters import dump_json, haproxy, nginx, quote
-from gossip_grpc.common import input_files
+from gossip_grpc.common import input_files, paths
 
 
 class TemplateError(Exception):
@@ -88,12 +88,12 @@ def compile_template(path: Path, functions: Iterable[Callable[..., object]]) -> 
 
     def load(name: str) -> tuple[str, str, Callable[[], bool]] | None:
         file = path.parent.joinpath(*split_template_path(name))
-        if not file.is_file():
+        if not paths.is_file(file):
             return None
         changed = file.stat().st_mtime
         if not (text := input_files.read_text(file)).strip() and name == path.name:
             warn(f"{path} is empty, so the output is empty too")
-        return text, str(file), lambda: file.is_file() and file.stat().st_mtime == changed
+        return text, str(file), lambda: paths.is_file(file) and file.stat().st_mtime == changed
 
     environment = _Environment(
         loader=FunctionLoader(load),

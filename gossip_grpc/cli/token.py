@@ -25,7 +25,7 @@ from gossip_grpc.cli.base import (
 from gossip_grpc.cli.key import print_secret
 from gossip_grpc.cli.kubernetes import KubernetesRelease
 from gossip_grpc.cli.times import format_time
-from gossip_grpc.common import input_files
+from gossip_grpc.common import input_files, paths
 from gossip_grpc.common.platforms.files import sync_path
 from gossip_grpc.common.platforms.locks import try_lock
 from gossip_grpc.errors import ConfigError
@@ -164,7 +164,7 @@ def new(
     if release is not None:
         access_file, before = f"Secret {release.access_secret}", release.access_text
     else:
-        before = input_files.read_text(access_file) if Path(access_file).exists() else ""
+        before = input_files.read_text(access_file) if paths.exists(Path(access_file)) else ""
     try:
         access.parse_access_file(access_file, f"{before}\n{added}")
     except ConfigError as error:

@@ -10,6 +10,8 @@ from contextlib import ExitStack, contextmanager, suppress
 from pathlib import Path
 from urllib.parse import quote
 
+from gossip_grpc.common import paths
+
 if sys.platform == "darwin":
     import fcntl
 
@@ -58,7 +60,7 @@ def sync_descriptor(descriptor: int) -> None:
 
 def sync_path(path: Path) -> None:
     """Make a file or a directory survive a power failure. Windows cannot open a directory, but NTFS journals it."""
-    if sys.platform == "win32" and path.is_dir():
+    if sys.platform == "win32" and paths.is_dir(path):
         return
     descriptor = os.open(path, os.O_RDWR if sys.platform == "win32" else os.O_RDONLY)
     try:

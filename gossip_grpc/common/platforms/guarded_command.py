@@ -12,6 +12,7 @@ from collections.abc import Sequence
 from contextlib import suppress
 from pathlib import Path
 
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms import children
 
 _SHELL = "/bin/sh"
@@ -59,7 +60,7 @@ class GuardedCommand:
             self.process = self._guard = children.start_in_group(command)
         else:
             signal.signal(signal.SIGTSTP, lambda *_: None)
-            guard = (_SHELL, "-c", _GUARD) if Path(_SHELL).exists() else (sys.executable, "-ISc", _PYTHON_GUARD)
+            guard = (_SHELL, "-c", _GUARD) if paths.exists(Path(_SHELL)) else (sys.executable, "-ISc", _PYTHON_GUARD)
             self._guard = subprocess.Popen(guard, stdin=subprocess.PIPE, bufsize=0, process_group=0)
             try:
                 self.process = subprocess.Popen(command, process_group=self._guard.pid, close_fds=False)

@@ -12,6 +12,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from gossip_grpc.common import paths
+
 _ACL = "system.posix_acl_access"
 
 
@@ -44,9 +46,9 @@ def find_user_variant(path: Path) -> Path:
         return path
     user = os.geteuid()
     variant = path.with_name(f"{path.name}-{user}")
-    if variant.exists() and is_own_directory(variant):
+    if paths.exists(variant) and is_own_directory(variant):
         return variant
-    if not path.exists() or path.stat().st_uid == user:
+    if not paths.exists(path) or path.stat().st_uid == user:
         return path
     # Some volumes report one owner for all files. Root has access anyway, but its files would lock the owner out.
     return path if user != 0 and os.access(path, os.R_OK | os.W_OK | os.X_OK) else variant
@@ -54,7 +56,7 @@ def find_user_variant(path: Path) -> Path:
 
 def create_directories(path: Path, mode: int = 0o700) -> None:
     """Create a directory and its parents. If root does so, each user who could have created them can use them."""
-    if path.is_dir():
+    if paths.is_dir(path):
         return
     if sys.platform == "win32" or os.geteuid() != 0:
         path.mkdir(mode, parents=True, exist_ok=True)

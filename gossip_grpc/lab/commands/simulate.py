@@ -17,6 +17,7 @@ from typing import Any
 import click
 
 from gossip_grpc.cli.base import EXIT_USAGE, LazyGroup, SharedOptions, fail, output_option
+from gossip_grpc.common import paths
 from gossip_grpc.errors import without_extra
 
 COMMANDS = {
@@ -105,7 +106,7 @@ def seed_option[F: Callable[..., Any]](function: F) -> F:
 
 def check_parent_directory(ctx: click.Context, parameter: click.Parameter, value: Path | None) -> Path | None:  # noqa: ARG001 - click's signature
     """Reject a path whose directory does not exist, before any work is done."""
-    if value is not None and not value.parent.is_dir():
+    if value is not None and not paths.is_dir(value.parent):
         raise click.BadParameter(f"Directory {str(value.parent)!r} does not exist.")
     return value
 

@@ -12,7 +12,7 @@ import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail
-from gossip_grpc.common import input_files
+from gossip_grpc.common import input_files, paths
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange, json_option, plot_option, progress_bar, seed_option
 
 if TYPE_CHECKING:
@@ -48,7 +48,7 @@ def read_scenario(name: str) -> str:
     known = bundled_scenarios()
     if name in known:
         return known[name]
-    if not Path(name).exists():
+    if not paths.exists(Path(name)):
         fail(f"{name} is not a file or a bundled scenario; choose from {', '.join(known)}", code=EXIT_USAGE)
     return input_files.read_text(name)
 

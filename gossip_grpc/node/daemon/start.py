@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any, get_args
 
-from gossip_grpc.common import input_files, parsing
+from gossip_grpc.common import input_files, parsing, paths
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.daemon.signals import capture_signals
 from gossip_grpc.process.config import load
@@ -88,6 +88,6 @@ def log_format(flags: Mapping[str, Any]) -> str:
     named = flags.get("log_format") or os.environ.get("GOSSIP_LOG_FORMAT")
     with suppress(ConfigError, ValueError, OSError):
         path = expand_home(flags.get("file") or os.environ.get("GOSSIP_CONFIG", ""))
-        if not named and Path(path).is_file():  # a pipe cannot be read a second time
+        if not named and paths.is_file(Path(path)):  # a pipe cannot be read a second time
             named = input_files.read_toml(path).get("log_format")
     return parsing.match_choice(str(named), ("json", "console")) or "auto"

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-from gossip_grpc.common import input_files, parsing
+from gossip_grpc.common import input_files, parsing, paths
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import checks, instances
@@ -54,7 +54,7 @@ def read_services(path: str, address: str) -> list[InstanceClaim]:
 def _read_text(path: str) -> str:
     """Read the file. A pipe is rejected, because opening it would block until there is a writer."""
     place = Path(path)
-    if path != os.devnull and place.exists() and not (place.is_file() or place.is_dir()):
+    if path != os.devnull and paths.exists(place) and not (paths.is_file(place) or paths.is_dir(place)):
         raise ConfigError(f"services_file: {path}: is not a regular file")
     return input_files.read_text(path)
 

@@ -18,6 +18,7 @@ from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.locks import try_lock
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.process.config import Config
@@ -111,7 +112,7 @@ class WorkerSlot(DirectoryLock):
 
     def has_database(self) -> bool:
         """Whether the slot has data. Cleaners of the temporary directory may delete it at any time."""
-        return (self.data_dir / "state.db").exists()
+        return paths.exists(self.data_dir / "state.db")
 
     def read_peer_address(self) -> str:
         """The address of the slot's latest node; empty for a new slot."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import IO
 
+from gossip_grpc.common import paths
 from gossip_grpc.common.input_files import rewind_stream
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import files, schema
@@ -79,7 +80,7 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
             f"{files.DATABASE}-wal, which is missing or empty. Copy both files into one directory, and pass the path "
             f"of {files.DATABASE}. If the log is lost, add --without-log"
         )
-    if files.wal_path(database).with_name(files.LOCK).exists() and label == str(database):
+    if paths.exists(files.wal_path(database).with_name(files.LOCK)) and label == str(database):
         return ""  # still in its data directory, where SQLite has removed the log
     # Up to 0.8.0, a node recorded its start only in the log, and a restored database looked like a copy.
     return (
@@ -109,7 +110,7 @@ def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
 
 def _detect_compression(path: Path) -> str | None:
     """Return the name of the program that has compressed a file, if any."""
-    if not (path.is_file() and os.access(path, os.R_OK)):
+    if not (paths.is_file(path) and os.access(path, os.R_OK)):
         return None
     with path.open("rb") as file:
         start = file.read(max(map(len, _COMPRESSORS)))
@@ -131,7 +132,7 @@ def open_backup(backup: Path | IO[bytes], inspect: Callable[[Path, Head], None])
     except OSError as error:
         raise ConfigError(f"FILE: {backup} cannot be opened: {(error.strerror or str(error)).lower()}") from error
     with file:
-        if not backup.is_file() or file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
+        if not paths.is_file(backup) or file.peek(len(_GZIP_MAGIC)).startswith(_GZIP_MAGIC):
             yield file
             return
     inspect(backup, check_backup(backup, "FILE"))

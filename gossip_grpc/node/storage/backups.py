@@ -12,6 +12,7 @@ from functools import partial
 from pathlib import Path
 from typing import IO, NamedTuple
 
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.permissions import give_to_directory_owner
 from gossip_grpc.core.model.changes import DiskChanges, OriginState, StoredRecord
 from gossip_grpc.core.model.records import Kind, Origin
@@ -121,7 +122,7 @@ def _choose_copy_directory(database: Path) -> Path | None:
     The temporary directory comes second because it may be in memory, or missing in a container.
     """
     try:
-        size = sum(path.stat().st_size for path in (database, files.wal_path(database)) if path.exists())
+        size = sum(path.stat().st_size for path in (database, files.wal_path(database)) if paths.exists(path))
         free = shutil.disk_usage(database.parent).free
     except OSError:  # the copy fails too, and reports the cause
         return database.parent
@@ -156,7 +157,8 @@ def check_directory(directory: Path, cluster: str, node_id: str) -> None:
     Raises:
         ConfigError: the node would reject the database.
     """
-    files.check_restore_finished(directory)
+    if os.access(directory, os.X_OK):
+        files.check_restore_finished(directory)
     database = directory / files.DATABASE
     if os.access(database, os.R_OK):
         files.check_log_matches(database, "data_dir")
@@ -254,8 +256,8 @@ def database_of(path: Path) -> Path:
     Raises:
         ConfigError: the database does not exist.
     """
-    database = path / files.DATABASE if path.is_dir() else path
-    if not database.exists():
+    database = path / files.DATABASE if paths.is_dir(path) else path
+    if not paths.exists(database):
         raise ConfigError(f"DATA-DIR: there is no gossip-grpc database at {database}")
     return database
 
@@ -267,7 +269,7 @@ def inspect(path: Path) -> DatabaseSummary:
         ConfigError: there is no database, or it cannot be read.
     """
     database = database_of(path)
-    if path.is_dir():
+    if paths.is_dir(path):
         files.check_log_matches(database, "DATA-DIR")
         files.check_last_commits(database, "DATA-DIR")
         files.check_log_present(database, "DATA-DIR", files.check_database(database, "DATA-DIR"))
@@ -297,7 +299,7 @@ def inspect(path: Path) -> DatabaseSummary:
             counts=counts,
             tombstones=tombstones,
             guards=guards,
-            file_bytes=database.stat().st_size + (log.stat().st_size if log.exists() else 0),
+            file_bytes=database.stat().st_size + (log.stat().st_size if paths.exists(log) else 0),
         )
 
 

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from weakref import WeakSet
 
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.children import quote_argument
 from gossip_grpc.common.platforms.files import SQLITE_VFS_WITHOUT_LOCKS, is_mounted_read_only, sqlite_uri, sync_path
 from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
@@ -138,6 +139,13 @@ class Directory:
         _locked.discard(self)
         self._lock.release()
 
+    def has_database(self) -> bool:
+        """Whether the database exists. Raises ConfigError if the disk cannot tell."""
+        try:
+            return paths.exists(self.database)
+        except OSError as error:
+            raise _unusable_error(self.path, error) from error
+
     def open(self, cluster: str, node_id: str, generation: int) -> sqlite3.Connection:
         """Open the database, creating it or migrating it to the current format if needed.
 
@@ -151,14 +159,14 @@ class Directory:
             check_restore_finished(self.path)
             (self.path / RESTORE_MARKER).unlink(missing_ok=True)
             delete_temporaries(self.path)
-            if not self.database.exists():
+            if not paths.exists(self.database):
                 if self.database.is_symlink():
                     raise ConfigError(
                         f"data_dir: {self.database} is a symbolic link to {self.database.readlink()}, which does not "
                         "exist. Mount or restore the target, or remove the link to start with an empty database"
                     )
                 log = self.log
-                if log.exists():  # SQLite would read it as the log of the new database
+                if paths.exists(log):  # SQLite would read it as the log of the new database
                     raise ConfigError(
                         f"data_dir: {log} exists, but its {DATABASE} is missing; put the database back, or "
                         "move the log away too"
@@ -270,7 +278,7 @@ def _update_layout(path: Path) -> None:
             )
         copy.execute(f"PRAGMA page_size = {PAGE_BYTES}")
         copy.execute("VACUUM")
-        if wal_path(path).exists():  # SQLite would apply it to the copy
+        if paths.exists(wal_path(path)):  # SQLite would apply it to the copy
             raise FileExistsError("another process has the database open")
 
 
@@ -299,7 +307,7 @@ def check_restore_finished(directory: Path) -> None:
         NotNowError: a restore is running, or was interrupted.
     """
     marker = directory / RESTORE_MARKER
-    if os.path.lexists(marker) and not os.path.lexists(directory / DATABASE):
+    if paths.exists(marker, follow_symlinks=False) and not paths.exists(directory / DATABASE, follow_symlinks=False):
         raise NotNowError(
             f"data_dir: a restore into {directory} has not finished. Wait for it, or run `gossip-grpc restore` again. "
             f"To start without the backup's data, delete {marker}"
@@ -308,7 +316,7 @@ def check_restore_finished(directory: Path) -> None:
 
 def create_directory(path: Path) -> None:
     """Create a data directory and its parents if they are missing, so that they survive a power failure."""
-    missing = [each for each in (path, *path.parents) if not each.exists()]
+    missing = [each for each in (path, *path.parents) if not paths.exists(each)]
     path.mkdir(mode=0o700, parents=True, exist_ok=True)
     for created in missing:
         sync_parent(created)
@@ -362,13 +370,13 @@ def connect_to_read(path: Path) -> sqlite3.Connection:
     log, index = wal_path(path), wal_path(path, "-shm")
     # Without a write-ahead log, no node is running. SQLite would then leave a new log behind, unless it is told that
     # the file is immutable.
-    has_log = log.exists() and not has_unusable_header(log)
+    has_log = paths.exists(log) and not has_unusable_header(log)
     mode = "mode=ro" if has_log else "immutable=1"
-    if has_log and index.exists():  # SQLite would rebuild a killed node's index, which `lacks_commits` needs
+    if has_log and paths.exists(index):  # SQLite would rebuild a killed node's index, which `lacks_commits` needs
         mode += "&readonly_shm=1"
     # SQLite shares the log's index with other processes through a file. A snapshot of a killed node's volume may lack
     # that file and be read-only. No other process uses it then, so SQLite can keep the index in memory.
-    is_exclusive = has_log and not index.exists() and not os.access(log.parent, os.W_OK)
+    is_exclusive = has_log and not paths.exists(index) and not os.access(log.parent, os.W_OK)
     uri = f"{sqlite_uri(path)}?{mode}{f'&vfs={SQLITE_VFS_WITHOUT_LOCKS}' if is_exclusive else ''}"
     connection = sqlite3.connect(uri, uri=True, isolation_level=None, timeout=10)
     if is_exclusive:

@@ -24,6 +24,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, NamedTuple
 from zlib import crc32
 
+from gossip_grpc.common import paths
 from gossip_grpc.node.storage.files import check_sqlite_version
 from gossip_grpc.process.runtime.logs import get_logger
 
@@ -391,7 +392,7 @@ class Journal:
                 self._add_gap(Gap(self._start, time.time(), "the journal's file was damaged, and has been replaced"))
 
     def _open_file(self) -> sqlite3.Connection:
-        if self._path is not None and not self._path.exists():
+        if self._path is not None and not paths.exists(self._path):
             os.close(os.open(self._path, os.O_CREAT | os.O_WRONLY, 0o600))
         database = self._database = sqlite3.connect(self._path or ":memory:", timeout=0.5)
         database.executescript(_SCHEMA)

@@ -16,6 +16,8 @@ from itertools import islice
 from pathlib import Path
 from typing import IO
 
+from gossip_grpc.common import paths
+
 _HEADER = struct.Struct(">4x4xI4x8s2I")  # the page size, the salt and the checksum
 _FRAME_HEADER = struct.Struct(">4xI8s2I")  # nonzero if the frame ends a commit, the salt and the checksum
 _INDEX_HEADER = struct.Struct("=16xI12x8s8x")  # the number of committed frames, and the salt of their log
@@ -26,7 +28,7 @@ _SECTOR_BYTES = 512
 
 def verify_log(log: Path) -> None:
     """Raise ValueError if SQLite would drop completed commits from a log. A missing log passes."""
-    if not log.is_file():
+    if not paths.is_file(log):
         return
     with log.open("rb") as file:
         header = file.read(_HEADER.size)
@@ -46,7 +48,7 @@ def verify_log(log: Path) -> None:
 def lacks_commits(log: Path, index: Path) -> bool:
     """Whether a log has fewer intact frames than its index has counted. Safe while a node is running."""
     count, salt = _read_index(index)
-    if not (count and log.is_file()):
+    if not (count and paths.is_file(log)):
         return False
     with log.open("rb") as file:
         header = file.read(_HEADER.size).ljust(_HEADER.size, b"\0")
@@ -75,7 +77,7 @@ def has_unusable_header(log: Path) -> bool:
 
 def _read_index(index: Path) -> tuple[int, bytes]:
     """Return the fields of an index's header. It has two copies, and counts no frames unless they agree."""
-    if index.is_file():
+    if paths.is_file(index):
         with index.open("rb") as file:
             first, second = file.read(_INDEX_HEADER.size), file.read(_INDEX_HEADER.size)
         if first == second and first:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import sqlite3
 from pathlib import Path
 
+from gossip_grpc.common import paths
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.log_frames import has_unusable_header
 
@@ -31,7 +32,7 @@ def is_without_log(database: Path, log: Path) -> bool:
 
 def has_frames(log: Path) -> bool:
     """Whether a log has any contents. A program that merely looks at a database can leave an empty one."""
-    if not log.is_file() or has_unusable_header(log):
+    if not paths.is_file(log) or has_unusable_header(log):
         return False
     with log.open("rb") as file:
         start = file.read(_LOG_HEADER_BYTES + MIN_PAGE_BYTES)

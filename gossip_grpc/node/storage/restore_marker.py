@@ -11,6 +11,7 @@ import os
 from collections.abc import Iterator
 from pathlib import Path
 
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.files import sync_path
 from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError
@@ -22,7 +23,7 @@ def claim_directory(directory: Path) -> Iterator[None]:
     """Hold the marker of a directory. An error leaves the directory as it was; an interrupt leaves the marker."""
     marker = directory / files.RESTORE_MARKER
     _check_no_database(directory)
-    created = [each for each in (marker, directory, *directory.parents) if not each.exists()]
+    created = [each for each in (marker, directory, *directory.parents) if not paths.exists(each)]
     files.create_directory(directory)
     with contextlib.ExitStack() as stack:
         descriptor = open_lock_file(marker)
@@ -46,7 +47,7 @@ def claim_directory(directory: Path) -> Iterator[None]:
 
 def _check_no_database(directory: Path) -> None:
     for name in (files.DATABASE, f"{files.DATABASE}-wal"):
-        if os.path.lexists(directory / name):
+        if paths.exists(directory / name, follow_symlinks=False):
             raise ConfigError(
                 f"data_dir: {directory} is not empty, and was left unchanged: it already holds a database ({name}). "
                 "Choose another directory, or stop its node and move the database away"

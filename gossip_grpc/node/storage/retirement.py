@@ -21,7 +21,7 @@ def mark_retired(data_dir: str, node_id: str) -> None:
 
 def reject_retired(data_dir: str) -> None:
     """Raise ConfigError if a directory belongs to a retired node. Read-only."""
-    if os.path.isfile(Path(data_dir, RETIRED_MARKER)):  # noqa: PTH113  Path raises without a permission
+    if os.path.isfile(Path(data_dir, RETIRED_MARKER)):  # noqa: PTH113  opening the directory reports any error
         raise ConfigError(
             "this node was retired with `gossip-grpc leave --wait`, and its data directory cannot start again; remove "
             f"the node from its supervisor, or delete {data_dir} to start it as a new node"

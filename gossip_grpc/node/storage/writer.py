@@ -254,7 +254,7 @@ class Storage:
         directory = self._directory
         directory.lock()
         try:
-            fresh = not directory.database.exists()
+            fresh = not directory.has_database()
             self._connection = directory.open(self._cluster, self._node_id, generation)
             try:
                 return self._recover_state(generation, wall_offset, now, fresh=fresh)

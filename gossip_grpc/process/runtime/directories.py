@@ -8,6 +8,7 @@ import socket
 from contextlib import suppress
 from pathlib import Path
 
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.locks import open_directory_lock, try_lock
 from gossip_grpc.common.platforms.permissions import (
     create_directories,
@@ -42,7 +43,7 @@ def find_slots_directory(data_dir: str, cluster_identity: str) -> Path:
 
 def prepare_slots_directory(data_dir: str, cluster_identity: str) -> Path:
     """Like `find_slots_directory`, and create that directory."""
-    while not (directory := find_slots_directory(data_dir, cluster_identity)).is_dir():
+    while not paths.is_dir(directory := find_slots_directory(data_dir, cluster_identity)):
         directory.mkdir(mode=0o700, exist_ok=True)  # another user may be first
     return directory
 

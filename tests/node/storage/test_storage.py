@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import errno
+import os
 import shutil
 import sqlite3
 import subprocess
@@ -167,8 +169,8 @@ class Followed:
 @contextlib.asynccontextmanager
 async def followed(path: Path, node_id: str = "a", generation: int = 1, now: float = 0.0) -> AsyncIterator[Followed]:
     made = Followed(path, node_id, generation, now)
-    made.storage.start(asyncio.get_running_loop())
     try:
+        made.storage.start(asyncio.get_running_loop())
         async with asyncio.timeout(DEADLINE):
             yield made
     finally:
@@ -537,6 +539,32 @@ def test_a_failing_disk_is_not_reported_as_damage(directory: Path, monkeypatch: 
     message = open_error(directory)
     assert "the disk is failing (SQLITE_IOERR_READ" in message
     assert "damaged" not in message
+
+
+async def test_no_single_error_of_stat_at_a_start_loses_data(directory: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    real_stat, calls_left = os.stat, 0
+
+    def stat(path, **options):
+        nonlocal calls_left
+        if str(path).startswith(str(directory)) and (calls_left := calls_left - 1) == 0:
+            raise OSError(errno.EIO, os.strerror(errno.EIO))
+        return real_stat(path, **options)
+
+    def count_keys() -> int:
+        return sum(kept.record.kind is Kind.REGISTER for kept in backups.read_stored_records(directory))
+
+    monkeypatch.setattr(os, "stat", stat)
+    for failing_call in range(1, 50):
+        calls_left = failing_call
+        with contextlib.suppress(ConfigError):
+            async with followed(directory):
+                pass
+        has_failed, calls_left = calls_left <= 0, 0
+        async with followed(directory):
+            assert count_keys() == 2000, f"after an error in call {failing_call}"
+        if not has_failed:
+            break
+    assert 5 < failing_call < 49
 
 
 def test_a_file_system_without_wal_support_is_reported() -> None:

@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 
 from gossip_grpc.client.limiter.host.settings import identify_cluster
+from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.locks import HAS_SHARED_LOCKS
 from gossip_grpc.common.platforms.permissions import is_own_directory
 from gossip_grpc.process.config import Config
@@ -57,7 +58,7 @@ class HostDirectory:
         try:
             while not choice_lock.try_acquire() and time.monotonic() < deadline:
                 time.sleep(CHOICE_POLL_INTERVAL)
-            if not directory.exists():
+            if not paths.exists(directory):
                 self._take_unused_directory(directory)
             marker = prepare_slots_directory(self._data_dir, self._cluster) / self._marker_name
             marker.mkdir(exist_ok=True)

@@ -14,6 +14,7 @@ from collections.abc import Iterable, Mapping
 from contextlib import suppress
 from pathlib import Path
 
+from gossip_grpc.common import paths
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Record, value_of
 from gossip_grpc.gen.gossip.v1 import history_pb2
@@ -69,7 +70,7 @@ class HistoryRecorder:
         config = self._node.config
         path = Path(config.data_dir, JOURNAL_FILE) if config.data_dir else None
         if not self._prefixes:
-            if path is not None and path.exists():
+            if path is not None and paths.exists(path):
                 get_logger(node_id=self._node_id).warning(
                     "history is off, but its file still has old values; delete the file", path=str(path)
                 )
