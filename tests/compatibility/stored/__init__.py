@@ -7,6 +7,8 @@ Where the form of records has changed since, the fingerprints are the current on
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+from dataclasses import asdict
 from hashlib import sha256
 from pathlib import Path
 from typing import Any
@@ -50,6 +52,36 @@ async def read(client: AsyncClient | Node) -> dict[str, Any]:
         "fingerprint": status.fingerprint,
         "records": status.records,
         "tombstones": status.tombstones,
+    }
+
+
+async def read_history(client: AsyncClient | Node, keys: Iterable[str]) -> dict[str, Any]:
+    """Return the versions of some keys below `h/`, and the displaced versions and the clocks of all, in JSON form."""
+    return {
+        "versions": {key: list(map(_describe_version, await client.kv.history(key))) for key in keys},
+        "displaced": list(map(_describe_version, await client.kv.displaced("h/"))),
+        "clocks": {entry.key: entry.clock async for entry in client.kv.list("h/")},
+    }
+
+
+async def read_site(client: AsyncClient | Node) -> dict[str, Any]:
+    """Return the keys and the maintenance of a site, in JSON form."""
+    return {
+        "kv": (await read(client))["kv"],
+        "maintenance": [asdict(found) async for found in client.list_maintenance()],
+    }
+
+
+def _describe_version(version: Any) -> dict[str, Any]:
+    return {
+        "key": version.key,
+        "value": f"b:{version.value.hex()}" if isinstance(version.value, bytes) else version.value,
+        "is_delete": version.is_delete,
+        "dot": str(version.dot),
+        "clock": version.clock,
+        "author": version.author and version.author.name,
+        "state": str(version.state),
+        "replaced_by": version.replaced_by and str(version.replaced_by),
     }
 
 

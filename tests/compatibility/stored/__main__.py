@@ -1,8 +1,4 @@
-"""Records the data directories of this checkout, for each release: `python -m tests.compatibility.stored`.
-
-Two nodes write every kind of data. Node `a`'s directory is recorded after a graceful stop, and again after further
-writes and a kill.
-"""
+"""Records the stored data of this checkout, for each release: `python -m tests.compatibility.stored`."""
 
 from __future__ import annotations
 
@@ -11,106 +7,34 @@ import json
 import subprocess
 import tarfile
 import tempfile
-import time
 from pathlib import Path
-from typing import Any
 
-from gossip_grpc import AsyncClient
-from gossip_grpc.node.storage import files, schema
-from tests.compatibility.stored import FOLDER, WINDOW, read
-from tests.support.processes import NodeProcess, agree
-
-YEARS = 5 * 365 * 86_400.0
-
-
-async def _write(a: AsyncClient, b: AsyncClient) -> None:
-    """Write every kind of data at both nodes."""
-    await a.kv.put("empty", "")
-    await a.kv.put("empty-bytes", b"")
-    await a.kv.put("bin", bytes(range(256)))
-    await b.kv.put("ключ/🗝 é", "значение ✓ \0 nul\nnl")
-    await b.kv.put("kilobytes", "x" * 5_000)
-    await b.kv.put("over", "first")
-    await b.kv.put("over", "second")
-    await b.kv.put("deleted", "x")
-    await b.kv.delete("deleted")
-    await a.kv.put("ttl/years", "kept", ttl=YEARS)
-    await a.kv.put("node/a", "bound to a", node_bound=True)
-    for amount in (1, 2, 3):
-        await a.counter.add("visits", amount)
-        await b.counter.add("visits", 10 * amount)
-    await a.counter.add("big", 2**62)
-    await b.counter.add("neg", -7)
-    await a.counter.add("reset", 5)
-    await a.counter.reset("reset")
-    await a.counter.add("reset", 3)
-    for number in range(12):
-        await asyncio.gather(*(node.counter.add("once", 10, request_id=f"request-{number}") for node in (a, b)))
-    await a.set.add("fruit", "apple", "pear", b"\x00\xff")
-    await b.set.add("fruit", "plum")
-    await b.set.remove("fruit", "pear")
-    await b.set.add("online", "ada", ttl=YEARS)
-    await a.set.add("online", "bob", node_bound=True)
-    await a.counter.add("deleted", 5)
-    await b.counter.add("revived", 5)
-    for node, key in ((a, "deleted"), (b, "revived")):
-        await node.counter.delete(key)
-    await b.counter.add("revived", 2)
-    await asyncio.gather(*(node.counter.add("hits", 7, window=WINDOW, request_id="once") for node in (a, b)))
-
-
-async def _left(folder: Path) -> dict[str, Any]:
-    """Fill the directories `stopped` and `killed`, and return what a client read from each."""
-    held = {}
-    flags = ("--cluster", "stored", "--data-dir")
-    a = await NodeProcess.start("--node-id", "a", *flags, str(folder / "a"))
-    b = await NodeProcess.start("--node-id", "b", *flags, str(folder / "b"), "--join", a.peer_address)
-    try:
-        await agree([a, b], members=2)
-        async with a.client() as one, b.client() as other:
-            await _write(one, other)
-            await agree([a, b])
-            b.terminate()
-            await b.wait()
-            held["stopped"] = {"at": time.time(), **await read(one)}
-        a.terminate()
-        await a.wait()
-        _copy(folder / "a", folder / "stopped")
-        a = await NodeProcess.start("--node-id", "a", *flags, str(folder / "a"))
-        await a.wait_for_log("ready")
-        async with a.client() as one:
-            for number in range(3):
-                await one.kv.put(f"late/{number}", f"before kill -9 {number}")
-            await one.counter.add("visits", 100)
-            await one.kv.delete("late/0")
-            held["killed"] = {"at": time.time(), **await read(one)}
-        a.kill()
-        await a.wait()
-        _copy(folder / "a", folder / "killed")
-    finally:
-        await asyncio.gather(a.close(), b.close())
-    return held
-
-
-def _copy(source: Path, target: Path) -> None:
-    target.mkdir()
-    for path in source.glob(f"{files.DATABASE}*"):
-        if not path.name.endswith("-shm"):
-            (target / path.name).write_bytes(path.read_bytes())
+from gossip_grpc.node.storage import schema
+from tests.compatibility.stored import FOLDER
+from tests.compatibility.stored.recorders import RUNNING
+from tests.compatibility.stored.recorders.data import record_data
+from tests.compatibility.stored.recorders.history import record_history
+from tests.compatibility.stored.recorders.voters import record_voters
 
 
 def main() -> None:
-    """Add a recording of the checkout."""
-    commit = subprocess.run(["git", "rev-parse", "--short=7", "HEAD"], check=True, capture_output=True, text=True)
-    target = FOLDER / f"{schema.DISK_FORMAT}-{commit.stdout.strip()}"
-    with tempfile.TemporaryDirectory() as name:
-        folder = Path(name)
-        held = asyncio.run(_left(folder))
-        with tarfile.open(f"{target}.tar.xz", "w:xz") as archive:
-            for directory in held:
-                archive.add(folder / directory, directory)
-    Path(f"{target}.json").write_text(json.dumps(held, indent=1, ensure_ascii=False, sort_keys=True) + "\n")
-    print(f"written: {target}.tar.xz and {target}.json; commit both")
+    """Add the recordings of the checkout."""
+    commit = subprocess.check_output(["git", "rev-parse", "--short=7", "HEAD"], text=True).strip()
+    recorders = {
+        FOLDER / f"{schema.DISK_FORMAT}-{commit}": record_data,
+        FOLDER / "history" / commit: record_history,
+        FOLDER / "voters" / commit: record_voters,
+    }
+    for target, record in recorders.items():
+        target.parent.mkdir(exist_ok=True)
+        with tempfile.TemporaryDirectory() as name:
+            held = asyncio.run(record(Path(name)))
+            with tarfile.open(f"{target}.tar.xz", "w:xz") as archive:
+                for path in sorted(Path(name).iterdir()):
+                    if path.name != RUNNING:
+                        archive.add(path, path.name)
+        Path(f"{target}.json").write_text(json.dumps(held, indent=1, ensure_ascii=False, sort_keys=True) + "\n")
+        print(f"written: {target}.tar.xz and {target}.json; commit both")
 
 
 if __name__ == "__main__":

@@ -16,7 +16,7 @@ import pytest
 from gossip_grpc import Config, Node
 from gossip_grpc.node.peers import seeds
 from gossip_grpc.node.storage import backups
-from tests.compatibility.stored import FOLDER, read, read_own_address
+from tests.compatibility.stored import FOLDER, read, read_history, read_own_address
 from tests.compatibility.stored.test_stored_data import extract_archive
 
 
@@ -46,19 +46,6 @@ def open_node(directory: Path) -> Node:
     return Node(config)
 
 
-def describe_version(version: Any) -> dict[str, Any]:
-    return {
-        "key": version.key,
-        "value": f"b:{version.value.hex()}" if isinstance(version.value, bytes) else version.value,
-        "is_delete": version.is_delete,
-        "dot": str(version.dot),
-        "clock": version.clock,
-        "author": version.author and version.author.name,
-        "state": str(version.state),
-        "replaced_by": version.replaced_by and str(version.replaced_by),
-    }
-
-
 @pytest.mark.parametrize("directory", ["history-stopped", "history-killed"])
 async def test_every_version_in_the_journal_of_a_release_is_readable(
     recorded: dict[str, Any], directory: str, tmp_path: Path
@@ -66,10 +53,7 @@ async def test_every_version_in_the_journal_of_a_release_is_readable(
     expected = recorded[directory]
     async with open_node(tmp_path / directory) as node:
         await node.wait_ready()
-        for key, versions in expected["versions"].items():
-            assert list(map(describe_version, await node.kv.history(key))) == versions
-        assert list(map(describe_version, await node.kv.displaced("h/"))) == expected["displaced"]
-        assert {entry.key: entry.clock async for entry in node.kv.list("h/")} == expected["clocks"]
+        assert await read_history(node, expected["versions"]) == expected
 
 
 async def test_the_backup_of_a_release_restores_all_but_its_node_bound_values(
