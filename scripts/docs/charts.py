@@ -102,25 +102,6 @@ def draw_hit_cost(path: Path) -> None:
     _save_figure(figure, "hits", path)
 
 
-def draw_fleet(path: Path) -> None:
-    """Draw each figure over the number of pods, with a line for each system."""
-    table = read_table("fleet-sizes")
-    pods = [_parse_number(label.split()[0]) for label in table[""]]
-    names = [label.removeprefix("etcd: ") for label in table if label.startswith("etcd: ")]
-    figure = Figure(figsize=(8, 2.6), layout="constrained")
-    figure.suptitle("Three servers and a fleet of pods, on two cores (lower is better)", fontsize=11)
-    for axes, name in zip(figure.subplots(1, len(names), squeeze=False).flat, names, strict=True):
-        for system, colour in (("gossip-grpc", "#0072b2"), ("etcd", "#999999")):
-            cells = dict(zip(pods, table[f"{system}: {name}"], strict=True)) | {1000: read_cell("fleet", name, system)}
-            values = [_parse_number(cells[count] or "nan") for count in sorted(cells)]
-            axes.plot(sorted(cells), values, "o-", color=colour, label=system)
-        axes.set_title(name, fontsize=10, loc="left")
-        axes.set(xlabel="pods", xlim=(0, None), ylim=(0, None))
-        axes.spines[["top", "right"]].set_visible(False)
-    figure.legend(*figure.axes[0].get_legend_handles_labels(), loc="outside lower center", ncols=2, frameon=False)
-    _save_figure(figure, "fleet", path)
-
-
 def _parse_number(cell: str) -> float:
     return float(cell.replace(",", ""))
 
@@ -132,6 +113,5 @@ def _save_figure(figure: Figure, name: str, path: Path) -> None:
 
 if __name__ == "__main__":
     draw_hit_cost(DOCS / "images" / "hits.svg")
-    draw_fleet(DOCS / "images" / "fleet.svg")
     for benchmark in CHARTS:
         draw_chart(benchmark, DOCS / "images" / f"{benchmark}.svg")
