@@ -19,11 +19,8 @@ from tests.support.processes import DEADLINE
 @pytest.fixture(params=sorted(FOLDER.glob("voters/*.json")), ids=lambda path: path.stem)
 def recorded(request, tmp_path, monkeypatch):
     extract_archive(request.param.with_suffix(".tar.xz"), tmp_path)
-    contents = json.loads(request.param.read_text())
-    began = contents["at"] - time.monotonic()
-    monkeypatch.setattr(time, "time", lambda: began + time.monotonic())  # released holds expire
     monkeypatch.setattr(seeds, "MAX_REMEMBERED_SEEDS", 0)  # other programs may have the recorded ports by now
-    return contents
+    return json.loads(request.param.read_text())
 
 
 def open_voter(folder, name, *others):
