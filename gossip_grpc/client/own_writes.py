@@ -134,7 +134,7 @@ class Bystanders:
     each keeps the lost writes, until one of its waits has reported a loss and a write has followed.
 
     Args:
-        list_callers: returns the threads or tasks for which the current one waits.
+        list_callers: returns the threads or tasks on whose behalf the current one waits for copies.
     """
 
     def __init__(self, list_callers: Callable[[], Iterable[object]]) -> None:
