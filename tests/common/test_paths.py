@@ -27,9 +27,10 @@ def test_any_other_error_is_raised(tmp_path, monkeypatch, test, number):
     def fail(*_, **__):
         raise OSError(number, os.strerror(number))
 
-    with monkeypatch.context() as patch, pytest.raises(OSError, match=os.strerror(number)):  # noqa: PT012
+    with monkeypatch.context() as patch:
         patch.setattr(Path, "stat", fail)
-        test(tmp_path)
+        with pytest.raises(OSError, match=os.strerror(number)):
+            test(tmp_path)
 
 
 @pytest.mark.no_cover

@@ -143,7 +143,7 @@ async def test_a_loss_cancels_a_block_whose_hold_was_created_and_entered_by_a_fi
         async with AsyncExitStack() as stack:
             hold = await acquire(stack, depth)
             await nodes[1].run(release_lock(hold.name, hold.token))
-            await asyncio.sleep(DEADLINE)
+            await asyncio.sleep(DEADLINE)  # stands for work, which the loss must cancel
             pytest.fail("the block has outlasted its lock")
 
     with pytest.raises(LockLostError):
