@@ -26,6 +26,7 @@ if TYPE_CHECKING:
     from gossip_grpc.client.blocking import Client
     from gossip_grpc.client.limiter.limiter import Limiter
     from gossip_grpc.client.locks import AsyncHold, Hold
+    from gossip_grpc.client.receipts import AsyncReceiptView, ReceiptView
     from gossip_grpc.client.results import (
         Answer,
         AnswerStatus,
@@ -122,6 +123,7 @@ else:
             "gossip_grpc.errors",
             ".results",
             ".locks",
+            ".receipts",
             ".streaming.mirrors",
             ".streaming.readers",
             ".streaming.registrations",
@@ -140,6 +142,7 @@ __all__ = [
     "AsyncClient",
     "AsyncHold",
     "AsyncMirror",
+    "AsyncReceiptView",
     "AsyncRegistration",
     "AsyncResponder",
     "AsyncResultStream",
@@ -200,6 +203,7 @@ __all__ = [
     "Pong",
     "Query",
     "QueryResult",
+    "ReceiptView",
     "Registration",
     "ResetCause",
     "ResourceExhaustedError",

@@ -17,6 +17,7 @@ from grpc_health.v1 import health_pb2
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.logs import client_log
+from gossip_grpc.client.own_writes import Receipt
 from gossip_grpc.client.results import Session
 from gossip_grpc.common.platforms.waits import wait_for_item
 from gossip_grpc.gen.gossip.v1 import (
@@ -108,6 +109,7 @@ class ClientCall[T]:
         idempotent: whether the caller allows a retry even if a node may have applied the write.
         fail_fast: whether the call goes through the circuit breaker even if the client's other calls do not.
         waits_for_restart: whether the first calls of an outage retry until their deadline before the breaker opens.
+        receipt: collects the call's write, or has the writes that the call waits for.
     """
 
     method: Callable[[Stubs], Callable[..., Any]]
@@ -120,6 +122,7 @@ class ClientCall[T]:
     idempotent: bool = False
     fail_fast: bool = False
     waits_for_restart: bool = False
+    receipt: Receipt | None = None
 
     @property
     def message(self) -> Message:

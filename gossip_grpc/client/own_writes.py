@@ -1,22 +1,20 @@
 """The writes that a client has made, for `wait_for_copies`. WaitForCopies in cluster.proto states the rules.
 
-A session cannot prove writes: a client may have none, and any call may drop lost writes from it. These tokens drop a
-lost write only after a wait has reported it and its caller has written again.
+A session cannot prove writes: a client may have none, and any call may drop lost writes from it. A receipt never drops
+one, and the client's own record only after a wait has reported it and the client has written again.
 """
 
 from __future__ import annotations
 
 import asyncio
 import threading
-from collections.abc import Callable, Iterable
-from contextlib import suppress
-from contextvars import ContextVar
+import weakref
+from collections.abc import Iterable
 from operator import itemgetter
-from weakref import WeakKeyDictionary
 
 from gossip_grpc.client.results import Dot, Origin, Session
-from gossip_grpc.client.tasks import list_awaiting_tasks
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, EventRange, join, join_events
+from gossip_grpc.errors import InvalidArgumentError, Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 
 SEQUENCE_BLOCK = 8192
@@ -39,37 +37,21 @@ Demand = tuple[int, bool, str, int]
 
 _sequence = itemgetter(1)
 
-_last_report: ContextVar[tuple[OwnWrites, WriteLog, str] | None] = ContextVar("last_report", default=None)
-"""The last loss that a wait has reported, with its caller's log. The tasks that the caller then starts inherit it."""
-
 
 class WriteLog:
     """A summary of some writes. Like `SessionState`, it needs no lock."""
 
     def __init__(self) -> None:
         self._tokens: dict[int, Session] = {}  # by identity
-        self._reported = ""
 
     def add(self, token: Session) -> None:
-        """Add a write, and drop those that a wait has reported as lost."""
-        if self._reported:
-            self.drop_reported(self._reported)
+        """Add a write."""
         self._tokens[id(token)] = token
         if len(self._tokens) > MAX_UNMERGED_TOKENS:
             self.summarize()
 
-    def on_loss_reported(self, lost: str) -> None:
-        """Record `metadata["lost"]` of a wait's error."""
-        self._reported = lost
-
-    def drop_reported(self, lost: str) -> None:
-        """Drop the writes of a report, unless that is done or another report has followed."""
-        if self._reported == lost:
-            self._reported = ""
-            self.summarize(without=lost)
-
     def summarize(self, without: str = "") -> Session:
-        """Merge the tokens, and return the result."""
+        """Merge the tokens, drop the lost writes that `without` names, and return the result."""
         known = self._tokens.copy()
         merged = _merge_tokens(_drop_lost(token, without) if without else token for token in known.values())
         self._tokens[id(merged)] = merged
@@ -127,111 +109,76 @@ class UnconfirmedEvents:
             log.summarize(without=",".join(map(str, Session.from_message(request.session).events)))
 
 
-class Bystanders:
-    """The threads and tasks that were running when a loss was reported. Like `WriteLog`, it needs no lock.
-
-    Any of them may have left its writes to `asyncio.gather` or to a thread pool, and then its own log lacks them. So
-    each keeps the lost writes, until one of its waits has reported a loss and a write has followed.
-
-    Args:
-        list_callers: returns the threads or tasks on whose behalf the current one waits for copies.
-    """
-
-    def __init__(self, list_callers: Callable[[], Iterable[object]]) -> None:
-        self._list_callers = list_callers
-        self._logs: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
-        self._told: WeakKeyDictionary[object, None] = WeakKeyDictionary()
-        self._has_shared = False  # since the last write
-
-    def on_loss_reported(self, lost: str, writes: Session) -> None:
-        """Record a report to the current caller, before the client drops those of its writes that are lost."""
-        if not self._has_shared and _drop_lost(writes, lost) != writes:
-            loop = _find_loop()
-            for caller in (*threading.enumerate(), *(asyncio.all_tasks(loop) if loop else ())):
-                self._logs.setdefault(caller, WriteLog()).add(writes)
-            self._has_shared = True
-        self._told.update(dict.fromkeys(self._list_callers()))
-
-    def on_write(self) -> None:
-        """Release the callers that have had a report."""
-        self._has_shared = False
-        while self._told:
-            with suppress(KeyError):  # another thread has taken the last one
-                self._logs.pop(self._told.popitem()[0], None)
-
-    def summarize(self) -> list[Session]:
-        """Return the writes that the current callers keep."""
-        logs = map(self._logs.get, self._list_callers() if self._logs else ())
-        return [log.summarize() for log in logs if log]
-
-
-class OwnWrites:
-    """The writes of one client, and separately those of each thread or task that uses it.
-
-    A wait covers all of them. The separate logs keep one caller from consuming the report of another's lost write.
-    """
+class Receipt:
+    """The writes that a wait for copies must prove. Like `WriteLog`, it needs no lock."""
 
     def __init__(self) -> None:
         self.unconfirmed = UnconfirmedEvents()
-        self._all = WriteLog()
-        self._by_caller: WeakKeyDictionary[object, WriteLog] = WeakKeyDictionary()
-        # A task may leave its wait to a new task too. That one may handle the error itself, so the task's own waits
-        # are tracked separately.
-        self._bystanders = Bystanders(lambda: [_find_caller()]), Bystanders(_list_caller_and_waiters)
+        self._log = WriteLog()
 
     def add(self, token: Session) -> None:
-        """Add the token of a write that the current thread or task has made."""
+        """Add the token of a write."""
         if token.dots or token.complete:
-            self.on_write(token)
-
-    def on_write(self, token: Session) -> None:
-        """Like `add`, but also an empty token drops the writes that were reported as lost."""
-        self.unconfirmed.add(token)
-        self._all.add(token)
-        self._find_callers_log().add(token)
-        for bystanders in self._bystanders:
-            bystanders.on_write()
-        if report := _last_report.get():  # `gather` and `wait_for` repeat a caller's writes in new tasks
-            owner, log, lost = report
-            if owner is self:
-                log.drop_reported(lost)
-
-    def on_loss_reported(self, lost: str) -> None:
-        """Record `metadata["lost"]` of an error that a wait of the current thread or task raises."""
-        for bystanders in self._bystanders:
-            bystanders.on_loss_reported(lost, self._all.summarize())
-        self._all.on_loss_reported(lost)
-        log = self._find_callers_log()
-        log.on_loss_reported(lost)
-        _last_report.set((self, log, lost))
+            self.unconfirmed.add(token)
+            self._log.add(token)
 
     def build_token(self, session: Session) -> Session:
-        """Return the token for a wait of the current thread or task, which also covers a session."""
-        kept = (log for bystanders in self._bystanders for log in bystanders.summarize())
-        logs = (self._all.summarize(), self._find_callers_log().summarize(), *kept)
-        tokens = (*logs, session)
-        _, complete = join((), (end for token in tokens for end in token.complete))
-        dots = tuple(dict.fromkeys(dot for token in tokens for dot in token.dots))
-        # The logs have all events of the session, and more exactly.
-        events = join_events((one for log in logs for one in log.events), MAX_EVENT_GAPS)
-        return Session(session.clock, dots[-MAX_ENTRIES:], complete, events)
-
-    def _find_callers_log(self) -> WriteLog:
-        caller = _find_caller()
-        return self._by_caller.get(caller) or self._by_caller.setdefault(caller, WriteLog())
+        """Return the token for a wait, which also covers a session."""
+        writes = self._log.summarize()
+        _, complete = join((), (*writes.complete, *session.complete))
+        dots = tuple(dict.fromkeys((*writes.dots, *session.dots)))
+        # The log has all events of the session, and more exactly.
+        return Session(session.clock, dots[-MAX_ENTRIES:], complete, writes.events)
 
 
-def _find_loop() -> asyncio.AbstractEventLoop | None:
-    return asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
+class OwnWrites(Receipt):
+    """All writes of one client.
 
+    A client must outlive a loss, so it forgets a lost write once it has reported it. With two callers, one could thus
+    consume the report that the other needs. Nothing says whose write it was, because callers leave their calls to
+    other tasks and to thread pools. So only one caller may wait for these writes, and the others use a receipt.
+    """
 
-def _find_caller() -> object:
-    loop = _find_loop()
-    return (loop and asyncio.current_task(loop)) or threading.current_thread()
+    def __init__(self) -> None:
+        super().__init__()
+        self._reported = ""
+        self._creator = weakref.ref(threading.current_thread())
+        self._waiter: list[weakref.ref[object]] = []  # a list, so that the first of two threads wins without a lock
 
+    def add(self, token: Session) -> None:
+        """Add the token of a write."""
+        if token.dots or token.complete:
+            self.drop_reported()
+            super().add(token)
 
-def _list_caller_and_waiters() -> list[object]:
-    return [_find_caller(), *(list_awaiting_tasks() if _find_loop() else ())]
+    def claim_waits(self) -> None:
+        """Make the current task or thread the one that waits for these writes.
+
+        Raises:
+            InvalidArgumentError: another one does. A thread other than the creator may run the jobs of many callers.
+        """
+        loop = asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
+        task = asyncio.current_task(loop) if loop else None
+        caller = task or threading.current_thread()
+        if not self._waiter and (task or caller is self._creator()):
+            self._waiter.append(weakref.ref(caller))
+        if not self._waiter or self._waiter[0]() is not caller:
+            raise InvalidArgumentError(
+                "this wait for copies needs a receipt: make the writes and the wait with one view from "
+                "`with_receipt()`. Only one caller may wait without it, either the thread that created the client or "
+                "one asyncio task, because a second one could miss the loss of its write",
+                reason=Reason.INVALID_ARGUMENT,
+            )
+
+    def on_loss_reported(self, lost: str) -> None:
+        """Record `metadata["lost"]` of the error of a wait for these writes."""
+        self._reported = lost
+
+    def drop_reported(self) -> None:
+        """Drop the writes that a wait has reported as lost, because the client has written again."""
+        if lost := self._reported:
+            self._reported = ""
+            self._log.summarize(without=lost)
 
 
 def _find_demand(request: ClusterServiceWaitForCopiesRequest) -> Demand:

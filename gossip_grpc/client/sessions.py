@@ -4,11 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 from functools import cache
-from typing import Any
+from typing import Any, cast
 
 from google.protobuf.message import Message
 
 from gossip_grpc.client.arguments import invalid_argument
+from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.own_writes import OwnWrites
 from gossip_grpc.client.results import Session
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
@@ -118,11 +119,22 @@ class SessionState:
             tokens.pop(name, None)
         self.trailing_puts = None
 
-    def attach_own_writes(self, request: cluster_pb2.ClusterServiceWaitForCopiesRequest) -> bool:
+    def add_write(self, call: ClientCall[Any], token: Session) -> None:
+        """Record a write for the waits for copies."""
+        self.own_writes.add(token)
+        if call.receipt is not None:
+            call.receipt.add(token)
+
+    def attach_own_writes(self, call: ClientCall[Any]) -> bool:
         """Give a wait for copies its token, unless the caller has. Returns whether the request has one now."""
+        request = cast("cluster_pb2.ClusterServiceWaitForCopiesRequest", call.request)
         if not request.HasField("session"):
-            token = self.own_writes.build_token(self.session if self.is_enabled else Session())
-            if raw := self.own_writes.unconfirmed.select(request, token).to_bytes():
+            session = Session()  # a receipt must not share the fate of other callers' writes
+            if call.receipt is None:
+                call.receipt = own_writes = self.own_writes
+                own_writes.claim_waits()
+                session = self.session if self.is_enabled else session
+            if raw := call.receipt.unconfirmed.select(request, call.receipt.build_token(session)).to_bytes():
                 request.session.MergeFromString(raw)
                 request.all_writes = not self.is_enabled
         return request.HasField("session")

@@ -1,8 +1,12 @@
 """The record of a client's writes stays small, and loses no write that a wait must prove."""
 
 import asyncio
+import gc
 from concurrent.futures import ThreadPoolExecutor
 
+import pytest
+
+from gossip_grpc import InvalidArgumentError
 from gossip_grpc.client import Dot, Origin, Session
 from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange
@@ -35,47 +39,35 @@ def test_the_token_is_bounded_and_still_covers_the_oldest_writes():
     assert end >= dots[0]
 
 
-def test_a_loss_that_another_thread_was_told_of_stays_in_the_writers_token():
+def test_a_reported_loss_stays_until_the_next_write():
     own = OwnWrites()
     write(own, 5)
-
-    def wait_and_write():
-        own.on_loss_reported("a/1:5")
-        before = list_sequences(own)
-        write(own, 100_001)
-        return before, list_sequences(own)
-
-    with ThreadPoolExecutor(1) as pool:
-        assert pool.submit(wait_and_write).result() == (([5], []), ([100_001], []))
-    assert list_sequences(own) == ([5, 100_001], [])
-
-
-async def test_a_caller_can_repeat_a_lost_write_in_a_task_that_it_starts_after_the_report():
-    async def write_in_task(own, sequence):
-        write(own, sequence)
-
-    own = OwnWrites()
-    write(own, 5)
-    started_earlier = asyncio.create_task(write_in_task(own, 100_001))
     own.on_loss_reported("a/1:5")
-    await asyncio.gather(started_earlier, write_in_task(OwnWrites(), 100_002))
-    assert 5 in list_sequences(own)[0]
-    await asyncio.create_task(write_in_task(own, 100_003))
-    assert list_sequences(own) == ([100_001, 100_003], [])
+    own.add(Session())  # a write that has changed nothing
+    assert list_sequences(own) == ([5], [])
+    write(own, 100_001)
+    assert list_sequences(own) == ([100_001], [])
 
 
-def test_a_thread_that_has_written_through_a_pool_keeps_a_loss_until_it_is_told_and_a_write_follows():
+def test_only_the_creating_thread_may_wait_even_if_another_comes_first():
     own = OwnWrites()
-    with ThreadPoolExecutor(1) as writer, ThreadPoolExecutor(1) as other:
-        for lost, later in ((5, 100_001), (100_002, 200_001)):
-            writer.submit(write, own, lost).result()
-            other.submit(own.on_loss_reported, f"a/1:{lost}").result()
-            other.submit(write, own, later).result()
-            own.on_loss_reported(f"a/1:{lost}")
-            assert lost in list_sequences(own)[0]
-            writer.submit(write, own, later + 10_000).result()
-            assert lost not in list_sequences(own)[0]
-            assert lost not in other.submit(list_sequences, own).result()[0]
+    with ThreadPoolExecutor(1) as pool:
+        for _ in range(2):
+            with pytest.raises(InvalidArgumentError, match="with_receipt"):
+                pool.submit(own.claim_waits).result()
+            own.claim_waits()
+
+
+async def test_only_the_first_task_that_waits_may_do_so_even_after_it_has_ended():
+    async def wait_twice():
+        own.claim_waits()
+        own.claim_waits()
+
+    own = OwnWrites()
+    await asyncio.create_task(wait_twice())
+    gc.collect()
+    with pytest.raises(InvalidArgumentError, match="with_receipt"):
+        own.claim_waits()
 
 
 def publish(own, *ranges):

@@ -72,8 +72,9 @@ class RecordWorker:
         """Write, wait for a copy, and then look for the write at the node that has confirmed it."""
         client, key, begun = self._clients[self._world.addresses[node]], f"copied/{self._count}", now()
         client.session = Session()
-        await client.kv.put(key, "x", durability="memory")
-        holder, *_ = await client.wait_for_copies()
+        request = client.with_receipt()
+        await request.kv.put(key, "x", durability="memory")
+        holder, *_ = await request.wait_for_copies()
         if holder.node_id not in self._world.addresses:
             return  # a job that embeds a node serves no clients, and its copy ends with it
         write = ConfirmedWrite(key, holder.node_id, holder.durability is Durability.DISK, begun, now())

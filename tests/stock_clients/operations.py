@@ -295,15 +295,8 @@ async def lone_node(start_node):
 async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node, connect):
     address, lose_writes = lone_node
     programs = await connect(address)
-    with_threads = [one for one in programs if one.name == "python"]  # the others need a receipt
-    callers = {
-        "first": (with_threads, "put"),
-        "proven": (programs, "receipt-put"),
-        "proven-stream": (programs, "receipt-upload"),
-        "thread": (with_threads, "put"),
-        "thread-stream": (with_threads, "upload"),
-    }
-    sales = {key: open_streams(sellers, "sell", key, mode) for key, (sellers, mode) in callers.items()}
+    callers = {"first": "receipt-put", "second": "receipt-put", "stream": "receipt-upload"}
+    sales = {key: open_streams(programs, "sell", key, mode) for key, mode in callers.items()}
     for streams in sales.values():
         await expect_last(streams, "written")
     await lose_writes(programs)

@@ -63,7 +63,7 @@ class AsyncDispatcher(BaseDispatcher):
                 if handover := gate.claim_handover(call, attempts):
                     with gate.hand_over(call, attempts) as (put, seconds):
                         result = call.read(await self._send_attempt(handover.connection_in(pool), put, seconds))
-                        if gate.finish_handover(handover, result):
+                        if gate.finish_handover(handover, call, result):
                             return result
                     continue
                 if (connection := await self._prepare_attempt(pool, step, attempts, call.request)) is None:

@@ -13,6 +13,7 @@ from uuid import uuid4
 import grpc
 
 from gossip_grpc.client.calls import ClientCall, RequestStream, Stream
+from gossip_grpc.client.own_writes import OwnWrites
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.transport import connections
 from gossip_grpc.client.transport.chooser import NodePreferences
@@ -88,7 +89,7 @@ class BaseDispatcher(ABC):
         if isinstance(call.request, RequestStream):
             self._session.attach(request)  # a unary request gets the session when it is sent
         retries = self._retries
-        if type(request) is _WaitRequest and not self._session.attach_own_writes(request):
+        if type(request) is _WaitRequest and not self._session.attach_own_writes(call):
             retries = retries and len(self.targets) == 1  # the call concerns what one node holds
         return Attempts(
             self.targets,
@@ -151,9 +152,10 @@ class BaseDispatcher(ABC):
             if token is not None:
                 self._session.add_token(token, call.overwritten_key)
                 if is_provable_write(call.message):
-                    self._session.own_writes.add(token)
+                    self._session.add_write(call, token)
         elif type(call.request) is _WaitRequest:
-            self._session.own_writes.unconfirmed.on_confirmed(call.request)
+            for receipt in {self._session.own_writes, call.receipt or self._session.own_writes}:
+                receipt.unconfirmed.on_confirmed(call.request)
         return result
 
     def _read_health(self, target: Target, step: NextStep, response: Any, trailers: Any) -> Failure | None:
@@ -185,7 +187,8 @@ class BaseDispatcher(ABC):
         if lost := failure.error.metadata.get("lost"):
             self._session.drop_lost_writes(lost)
             if type(call.request) is _WaitRequest:
-                self._session.own_writes.on_loss_reported(lost)
+                if isinstance(call.receipt, OwnWrites):
+                    call.receipt.on_loss_reported(lost)
                 return failure
             # The node's message is meant for clients that manage their session themselves.
             problem = (

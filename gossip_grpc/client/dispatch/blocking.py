@@ -79,7 +79,7 @@ class BlockingDispatcher(BaseDispatcher):
                 if handover := gate.claim_handover(call, attempts):
                     with gate.hand_over(call, attempts) as (put, seconds):
                         result = call.read(_send_attempt(pool, handover.connection_in(pool), put, seconds))
-                        if gate.finish_handover(handover, result):
+                        if gate.finish_handover(handover, call, result):
                             return result
                     continue
                 if (connection := self._prepare_attempt(pool, step, attempts, call.request)) is None:

@@ -36,9 +36,9 @@ def wait_for_copies(
     session: Session | None = None,
     timeout: float = DEFAULT_COPY_TIMEOUT,
 ) -> ClientCall[list[Copy]]:
-    """Wait until other members hold all writes that this client has made, like WAIT in Redis.
+    """Wait until other members hold all writes that this client or view has made, like WAIT in Redis.
 
-    The wait also covers the client's session or, with `sessions=False`, all that the connected node holds. An embedded
+    A client's wait also covers its session or, with `sessions=False`, all that the connected node holds. An embedded
     node waits for all that it holds. A confirmed write survives the loss of the connected node, but can still lose a
     conflict against a concurrent write.
 
@@ -57,8 +57,10 @@ def wait_for_copies(
     Raises:
         DeadlineError: too few members have confirmed in time (reason `COPIES_MISSING`). `metadata["copies"]` lists
             those that have. The writes stay in effect, and you can wait again.
-        SessionLostError: a write was lost with its node. Each further wait raises this too, until the calling thread
-            or task, or a task that it then starts, has written again.
+        SessionLostError: a write was lost with its node. A view raises this in each further wait, and a client until
+            its next write.
+        InvalidArgumentError: the caller needs a view from `with_receipt`. Without one or `session`, only the thread
+            that created a client, or one asyncio task, may wait.
     """
     if type(nodes) is not int or not 1 <= nodes < 2**32:
         raise checked.invalid_argument("nodes", f"must be a number of nodes, at least 1, not {nodes!r}")

@@ -23,29 +23,34 @@ class OwnEvents:
 
     def __init__(self) -> None:
         self._writes = OwnWrites()
-        self._has_reported_loss = False
+        self._has_published = self._has_reported_loss = False
 
     def attach[T](self, call: ClientCall[T]) -> ClientCall[T]:
         """Add the events to a wait for copies that has no session."""
         if type(call.request) is not ClusterServiceWaitForCopiesRequest or call.request.HasField("session"):
             return call
-        request = deepcopy(call.request)
-        token = self._writes.unconfirmed.select(request, self._writes.build_token(Session()))
+        request, receipt = deepcopy(call.request), call.receipt or self._writes
+        token = receipt.unconfirmed.select(request, receipt.build_token(Session()))
+        if call.receipt is None and self._has_published:  # until then, no wait can report a loss
+            self._writes.claim_waits()
         request.session.MergeFromString(token.to_bytes())
         request.all_writes = True
-        return replace(call, request=request)
+        return replace(call, request=request, receipt=receipt)
 
     def on_result(self, call: ClientCall[Any], result: Any) -> None:
         """Record the success of a call from `attach`. Any write releases the events that were reported as lost."""
         if type(call.request) is EventServicePublishRequest:
-            self._writes.add(result)
+            self._has_published = True
+            for receipt in {self._writes, call.receipt or self._writes}:
+                receipt.add(result)
         elif type(call.request) is ClusterServiceWaitForCopiesRequest:
-            self._writes.unconfirmed.on_confirmed(call.request)
+            for receipt in {self._writes, call.receipt or self._writes}:
+                receipt.unconfirmed.on_confirmed(call.request)
         elif self._has_reported_loss and is_provable_write(call.message):
-            self._writes.on_write(Session())
+            self._writes.drop_reported()
 
     def on_loss(self, call: ClientCall[Any], error: SessionLostError) -> None:
         """Record the error of a call."""
-        if type(call.request) is ClusterServiceWaitForCopiesRequest:
+        if call.receipt is self._writes:
             self._has_reported_loss = True
             self._writes.on_loss_reported(error.metadata["lost"])

@@ -86,6 +86,12 @@ def call_through_channel(channel, node):
         return balanced.unary_unary("/grpc.health.v1.Health/Check")(b"", timeout=TIMEOUT)
 
 
+def wait_with_receipt(with_receipt, _):
+    request = with_receipt()
+    request.kv.put("confirmed", "1")
+    return request.wait_for_copies(timeout=20)
+
+
 def adopt_session(adopt, node):
     with Client(node.node.client_address, timeout=TIMEOUT) as other:
         other.kv.put(f"{KEY}/adopted", "")
@@ -212,6 +218,7 @@ CALLS = {
     "join": lambda join, node: [seed.node_id for seed in join(node.client.explain("b").member.peer_address)],
     "clients": lambda clients, _: len(clients(limit=1).clients),
     "wait_for_copies": lambda wait, _: wait(timeout=20),
+    "with_receipt": wait_with_receipt,
     "backup": lambda backup, _: b"".join(backup())[:15],
     "diagnose": lambda diagnose, _: dict.fromkeys(dict(diagnose()), "present"),
     "adopt": adopt_session,

@@ -2,15 +2,25 @@
 
 import asyncio
 import logging
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from itertools import chain, repeat
 from unittest.mock import patch
 
 import grpc.aio
 import pytest
 
-from gossip_grpc import AsyncClient, DeadlineError, Node, SessionLostError, UnavailableError
+from gossip_grpc import (
+    AsyncClient,
+    Client,
+    DeadlineError,
+    InvalidArgumentError,
+    Node,
+    SessionLostError,
+    UnavailableError,
+)
 from gossip_grpc.client import Copy, Session
 from gossip_grpc.core.copies.retirement import Retirements
 from gossip_grpc.core.copies.unconfirmed import ProgressQuery
@@ -89,14 +99,14 @@ async def test_a_wait_times_out_in_a_partition_and_succeeds_after_it():
 
 
 @pytest.mark.parametrize("sessions", [True, False])
-async def test_a_wait_fails_for_a_lost_write_until_its_task_has_written_again(sessions, monkeypatch):
+async def test_a_wait_fails_for_a_lost_write_until_the_client_has_written_again(sessions, monkeypatch):
     shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
     async with cluster(3) as (doomed, *others):
         await agree(doomed, *others)
         addresses = [node.client_address for node in (doomed, *others)]
         async with AsyncClient(addresses, sessions=sessions, shuffle=False, prefer_in_sync=False) as client:
             await cut_off(doomed, *others)
-            await client.kv.put("sale", "1")
+            sale = await client.kv.put("sale", "1")
             await doomed.stop()
             await until(lambda: all(one.engine.membership.status("n0") == "DEAD" for one in others))
 
@@ -104,9 +114,10 @@ async def test_a_wait_fails_for_a_lost_write_until_its_task_has_written_again(se
                 with suppress(SessionLostError):
                     await client.kv.get("other", default=None)
                 with pytest.raises(SessionLostError):
-                    await client.wait_for_copies(timeout=CALL_TIMEOUT)
-                await client.kv.put("other", "1")
-                assert await client.wait_for_copies(timeout=CALL_TIMEOUT)
+                    await client.wait_for_copies(session=sale, timeout=CALL_TIMEOUT)
+                request = client.with_receipt()
+                await request.kv.put("other", "1")
+                assert await request.wait_for_copies(timeout=CALL_TIMEOUT)
 
             await asyncio.create_task(use_in_another_task())
             for _ in range(2):
@@ -116,14 +127,62 @@ async def test_a_wait_fails_for_a_lost_write_until_its_task_has_written_again(se
             assert await client.wait_for_copies(timeout=CALL_TIMEOUT)
 
 
+WRITES = {
+    "put": lambda view: view.kv.put("put", "1"),
+    "put_many": lambda view: view.kv.put_many({"many": "1"}),
+    "delete": lambda view: view.kv.delete("old"),
+    "increment": lambda view: view.counter.add("sales"),
+    "element": lambda view: view.set.add("buyers", "1"),
+    "event": lambda view: view.event.publish("sales", "1"),
+}
+
+
+async def test_each_request_that_runs_its_calls_as_separate_jobs_of_a_pool_learns_of_its_lost_write(monkeypatch):
+    shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    async with cluster(3) as (doomed, *others):
+        await doomed.kv.put("old", "1")
+        await agree(doomed, *others)
+        addresses = [node.client_address for node in (doomed, *others)]
+        with Client(addresses, shuffle=False, prefer_in_sync=False) as client, ThreadPoolExecutor(1) as pool:
+            run = partial(asyncio.get_running_loop().run_in_executor, pool)
+            await cut_off(doomed, *others)
+            requests = {write: client.with_receipt() for write in WRITES.values()}
+            for write, request in requests.items():
+                await run(write, request)
+            await doomed.stop()
+            await until(lambda: all(one.engine.membership.status("n0") == "DEAD" for one in others))
+            for write, request in requests.items():
+                with pytest.raises(SessionLostError, match="make those writes again"):
+                    await run(partial(request.wait_for_copies, timeout=CALL_TIMEOUT))
+                with suppress(SessionLostError):  # the shared session reports the other requests' writes
+                    await run(partial(client.kv.get, "other", default=None))
+                await run(write, repeated := client.with_receipt())
+                assert await run(partial(repeated.wait_for_copies, timeout=CALL_TIMEOUT))
+                await run(write, request)
+                with pytest.raises(SessionLostError):
+                    await run(partial(request.wait_for_copies, timeout=CALL_TIMEOUT))
+            with pytest.raises(InvalidArgumentError, match="with_receipt"):
+                await run(client.wait_for_copies)
+
+
+async def test_a_mirror_of_the_client_shows_the_writes_of_a_view_at_once():
+    async with cluster(1) as (a,), AsyncClient(a.client_address) as client, client.kv.mirror() as mirror:
+        for number in range(20):
+            await client.with_receipt().kv.put("sale", str(number))
+            assert mirror["sale"] == str(number)
+
+
 async def test_a_client_without_a_session_also_waits_for_what_its_node_holds():
     async with cluster(2) as (a, b), AsyncClient(a.client_address, sessions=False) as client:
         await client.kv.put("own", "1")
         await client.wait_for_copies(timeout=CALL_TIMEOUT)
+        request = client.with_receipt()
+        await request.kv.put("own", "2")
+        await request.wait_for_copies(timeout=CALL_TIMEOUT)
         await cut_off(a, b)
         await a.kv.put("of another client", "1")
         with patch.object(waits, "CopyWait", wraps=waits.CopyWait) as wait:
-            waiting = asyncio.create_task(client.wait_for_copies(timeout=CALL_TIMEOUT))
+            waiting = asyncio.create_task(request.wait_for_copies(timeout=CALL_TIMEOUT))
             await until(lambda: wait.called)  # a call with a short timeout may expire before it reaches the node
         with pytest.raises(DeadlineError):
             await client.wait_for_copies(timeout=0.1)

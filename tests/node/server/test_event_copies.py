@@ -99,62 +99,36 @@ async def test_an_event_that_expires_in_an_outage_is_lost_until_the_caller_write
         assert await list_copies(caller) == ["b"]
 
 
-async def run_in_gather(work):
-    return (await asyncio.gather(work))[0]
-
-
-async def run_in_group(work):
-    async with asyncio.TaskGroup() as group:
-        task = group.create_task(work)
-    return task.result()
-
-
-async def run_two_tasks_deep(work):
-    return await asyncio.shield(run_in_gather(work))
-
-
-@pytest.mark.parametrize("delegate", [run_in_gather, run_in_group, run_two_tasks_deep, asyncio.create_task])
 @pytest.mark.parametrize("kind", ["client", "embedded"])
-async def test_each_task_that_leaves_its_wait_to_a_new_task_is_told_of_a_loss_once(pair, client, kind, delegate):
+async def test_a_view_reports_only_its_own_loss_whichever_tasks_write_and_wait(pair, client, kind):
     caller = pair.nodes["a"] if kind == "embedded" else client
-    turn = asyncio.Lock()
-
-    async def handle_request():
-        await caller.event.publish("orders", "1")
-        await published.wait()
-        async with turn:
-            await delegate(assert_lost(caller))
-            await caller.event.publish("orders", "1")
-            assert await delegate(list_copies(caller)) == ["b"]
-
-    published = asyncio.Barrier(4)
-    async with turn, pair.outage_of_b():
-        requests = [asyncio.create_task(handle_request()) for _ in range(3)]
-        await published.wait()
-    await asyncio.gather(*requests)
-    await assert_lost(caller)  # the reports to its tasks have not reached this one
+    idle, *requests = (caller.with_receipt() for _ in range(4))
+    await idle.event.publish("orders", "1")
+    await pair.agree()
+    async with pair.outage_of_b():
+        await asyncio.gather(*(request.event.publish("orders", "1") for request in requests))
+    for request in requests:
+        await asyncio.create_task(assert_lost(request))
+        repeated = caller.with_receipt()
+        await asyncio.gather(repeated.event.publish("orders", "1"))
+        assert await asyncio.shield(list_copies(repeated)) == ["b"]
+        await assert_lost(request)
+    assert await list_copies(idle) == ["b"]
+    await assert_lost(caller)  # the reports to its views have not released these events
 
 
 @pytest.mark.parametrize("kind", ["client", "embedded"])
-async def test_each_task_that_has_written_through_gather_is_told_of_a_loss_once(pair, client, kind):
+async def test_a_second_task_needs_a_receipt_before_anything_is_lost(pair, client, kind):
     caller = pair.nodes["a"] if kind == "embedded" else client
-    turn = asyncio.Lock()
-
-    async def handle_request():
-        await asyncio.gather(caller.event.publish("orders", "1"))
-        await published.wait()
-        async with turn:
-            await assert_lost(caller)
-            await assert_lost(caller)
-            await asyncio.gather(caller.event.publish("orders", "1"))
-            assert await list_copies(caller) == ["b"]
-
-    published = asyncio.Barrier(4)
-    async with turn, pair.outage_of_b():
-        requests = [asyncio.create_task(handle_request()) for _ in range(3)]
-        await published.wait()
-    await asyncio.gather(*requests)
+    await caller.event.publish("orders", "1")
     assert await asyncio.create_task(list_copies(caller)) == ["b"]
+    with pytest.raises(InvalidArgumentError, match="with_receipt"):
+        await list_copies(caller)
+
+
+async def test_any_task_may_wait_at_an_embedded_node_that_has_published_no_event(pair):
+    await pair.nodes["a"].kv.put("order", "1")
+    assert await asyncio.gather(*(list_copies(pair.nodes["a"]) for _ in range(2))) == [["b"], ["b"]]
 
 
 async def test_an_event_is_lost_in_a_restart_of_its_node_and_no_later_restart_hides_that(pair, client):

@@ -167,15 +167,16 @@ def watch_keys(prefix):
 
 def sell(key, mode):
     gates[key] = SimpleQueue()
-    for _ in range(2):  # a thread needs no receipt
+    for _ in range(2):
+        request = client.with_receipt()
         if mode == "publish":
-            client.event.publish(key, "sale")
+            request.event.publish(key, "sale")
         else:
-            client.kv.put_many({key: "sale"}) if mode.endswith("upload") else client.kv.put(key, "sale")
+            request.kv.put_many({key: "sale"}) if mode.endswith("upload") else request.kv.put(key, "sale")
         yield ["written"]
         gates[key].get()
         try:
-            client.wait_for_copies(timeout=30)
+            request.wait_for_copies(timeout=30)
             yield ["confirmed"]
         except GossipError as error:
             yield [error.reason]
@@ -217,4 +218,7 @@ def respond(*words):
 with client, resources:
     respond("ready")
     for request in sys.stdin:
-        threading.Thread(target=serve, args=[request], daemon=True).start()
+        if request.split()[2] == "copies":  # only the client's creator may wait without a receipt
+            serve(request)
+        else:
+            threading.Thread(target=serve, args=[request], daemon=True).start()

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable, Collection
 
 from gossip_grpc.client import own_writes
-from gossip_grpc.client.own_writes import Bystanders, OwnWrites, WriteLog
+from gossip_grpc.client.own_writes import OwnWrites, Receipt
 from gossip_grpc.core.copies import retirement, waits
 from gossip_grpc.core.copies.retirement import Retirement, Retirements
 from gossip_grpc.core.copies.unconfirmed import UnconfirmedCounts
@@ -19,15 +19,18 @@ from gossip_grpc.lab.planting import Patch
 
 def wait_without_own_writes() -> list[Patch]:
     """A client without a session waits for what the responding node holds."""
-    return [(OwnWrites, "build_token", lambda self, session: session)]
+    return [(Receipt, "build_token", lambda self, session: session)]
 
 
 def reported_loss_forgotten() -> list[Patch]:
     """A client drops a lost write with its first error, so that a repeated wait succeeds."""
-    return [
-        (WriteLog, "on_loss_reported", lambda self, lost: self.summarize(without=lost)),
-        (Bystanders, "on_loss_reported", lambda self, lost, writes: None),
-    ]
+    original = OwnWrites.on_loss_reported
+
+    def on_loss_reported(self: OwnWrites, lost: str) -> None:
+        original(self, lost)
+        self.drop_reported()
+
+    return [(OwnWrites, "on_loss_reported", on_loss_reported)]
 
 
 def version_vector_hides_a_loss() -> list[Patch]:
