@@ -58,9 +58,9 @@ def wait_for_copies(settings: SharedOptions, nodes: int, other_site: bool, zone:
     seconds = settings.timeout or DEFAULT_COPY_TIMEOUT
     with settings.client() as client:
         is_ambiguous = settings.session is None and len(client.addresses) > 1
-        held = _read_held_writes(settings, client.addresses) if is_ambiguous else None
+        held = _read_held_writes(settings, client.addresses) if is_ambiguous else settings.session
         try:
-            copies = client.wait_for_copies(
+            copies = client.with_receipt().wait_for_copies(
                 nodes, other_site=other_site, zone=zone, durability=durability, session=held, timeout=seconds
             )
         except SessionLostError as error:  # the usual advice, to retry without the session, would hide the loss

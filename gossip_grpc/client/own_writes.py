@@ -142,31 +142,42 @@ class OwnWrites(Receipt):
     def __init__(self) -> None:
         super().__init__()
         self._reported = ""
-        self._creator = weakref.ref(threading.current_thread())
         self._waiter: list[weakref.ref[object]] = []  # a list, so that the first of two threads wins without a lock
 
-    def add(self, token: Session) -> None:
-        """Add the token of a write."""
-        if token.dots or token.complete:
+    def add(self, token: Session, receipt: Receipt | None = None) -> None:
+        """Add the token of a write. One with a receipt belongs to another caller, and so repeats no lost write."""
+        if receipt is not None:
+            receipt.add(token)
+        elif token.dots or token.complete:
             self.drop_reported()
-            super().add(token)
+        super().add(token)
+
+    def on_confirmed(self, request: ClusterServiceWaitForCopiesRequest, receipt: Receipt | None) -> None:
+        """Record a wait that has succeeded."""
+        for one in {self, receipt or self}:
+            one.unconfirmed.on_confirmed(request)
+
+    def clear(self) -> None:
+        """Forget all writes, but not who may wait."""
+        self._reported = ""
+        super().__init__()
 
     def claim_waits(self) -> None:
-        """Make the current task or thread the one that waits for these writes.
+        """Make the current task, or the main thread, the only one that may wait for these writes.
 
         Raises:
-            InvalidArgumentError: another one does. A thread other than the creator may run the jobs of many callers.
+            InvalidArgumentError: another caller waits for them, or this is a thread that may belong to a pool.
         """
         loop = asyncio._get_running_loop()  # noqa: SLF001  documented, and unlike `get_running_loop` it does not raise
         task = asyncio.current_task(loop) if loop else None
         caller = task or threading.current_thread()
-        if not self._waiter and (task or caller is self._creator()):
+        if not self._waiter and (task or caller is threading.main_thread()):
             self._waiter.append(weakref.ref(caller))
         if not self._waiter or self._waiter[0]() is not caller:
             raise InvalidArgumentError(
                 "this wait for copies needs a receipt: make the writes and the wait with one view from "
-                "`with_receipt()`. Only one caller may wait without it, either the thread that created the client or "
-                "one asyncio task, because a second one could miss the loss of its write",
+                "`with_receipt()`. Only one caller may wait without it, either the main thread or the first asyncio "
+                "task that does so, because a second one could miss the loss of its write",
                 reason=Reason.INVALID_ARGUMENT,
             )
 

@@ -52,6 +52,7 @@ class SessionState:
         self._tokens: dict[int, Session] = {}  # by identity; merged when the session is next needed
         self._encoded = Session(), b""
         self.trailing_puts: TrailingPuts | None = None
+        self.own_writes = OwnWrites()
         self.replace(session or Session())
 
     @property
@@ -73,7 +74,7 @@ class SessionState:
             )
         self._tokens = {id(session): session}
         self.trailing_puts = None
-        self.own_writes = OwnWrites()
+        self.own_writes.clear()
         self.adopt(session)
 
     def adopt(self, token: Session) -> None:
@@ -119,20 +120,14 @@ class SessionState:
             tokens.pop(name, None)
         self.trailing_puts = None
 
-    def add_write(self, call: ClientCall[Any], token: Session) -> None:
-        """Record a write for the waits for copies."""
-        self.own_writes.add(token)
-        if call.receipt is not None:
-            call.receipt.add(token)
-
     def attach_own_writes(self, call: ClientCall[Any]) -> bool:
         """Give a wait for copies its token, unless the caller has. Returns whether the request has one now."""
         request = cast("cluster_pb2.ClusterServiceWaitForCopiesRequest", call.request)
         if not request.HasField("session"):
             session = Session()  # a receipt must not share the fate of other callers' writes
             if call.receipt is None:
-                call.receipt = own_writes = self.own_writes
-                own_writes.claim_waits()
+                self.own_writes.claim_waits()
+                call.receipt = self.own_writes
                 session = self.session if self.is_enabled else session
             if raw := call.receipt.unconfirmed.select(request, call.receipt.build_token(session)).to_bytes():
                 request.session.MergeFromString(raw)

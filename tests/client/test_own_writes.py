@@ -8,7 +8,7 @@ import pytest
 
 from gossip_grpc import InvalidArgumentError
 from gossip_grpc.client import Dot, Origin, Session
-from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites
+from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites, Receipt
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 
@@ -39,19 +39,20 @@ def test_the_token_is_bounded_and_still_covers_the_oldest_writes():
     assert end >= dots[0]
 
 
-def test_a_reported_loss_stays_until_the_next_write():
+def test_a_reported_loss_stays_until_the_next_write_without_a_receipt():
     own = OwnWrites()
     write(own, 5)
     own.on_loss_reported("a/1:5")
     own.add(Session())  # a write that has changed nothing
-    assert list_sequences(own) == ([5], [])
-    write(own, 100_001)
-    assert list_sequences(own) == ([100_001], [])
+    own.add(Session(1, (Dot(NODE, 100_001),)), Receipt())
+    assert list_sequences(own) == ([5, 100_001], [])
+    write(own, 100_002)
+    assert list_sequences(own) == ([100_001, 100_002], [])
 
 
-def test_only_the_creating_thread_may_wait_even_if_another_comes_first():
-    own = OwnWrites()
+def test_only_the_main_thread_may_wait_even_if_another_has_created_the_client():
     with ThreadPoolExecutor(1) as pool:
+        own = pool.submit(OwnWrites).result()
         for _ in range(2):
             with pytest.raises(InvalidArgumentError, match="with_receipt"):
                 pool.submit(own.claim_waits).result()
@@ -66,6 +67,7 @@ async def test_only_the_first_task_that_waits_may_do_so_even_after_it_has_ended(
     own = OwnWrites()
     await asyncio.create_task(wait_twice())
     gc.collect()
+    own.clear()
     with pytest.raises(InvalidArgumentError, match="with_receipt"):
         own.claim_waits()
 

@@ -152,10 +152,9 @@ class BaseDispatcher(ABC):
             if token is not None:
                 self._session.add_token(token, call.overwritten_key)
                 if is_provable_write(call.message):
-                    self._session.add_write(call, token)
+                    self._session.own_writes.add(token, call.receipt)
         elif type(call.request) is _WaitRequest:
-            for receipt in {self._session.own_writes, call.receipt or self._session.own_writes}:
-                receipt.unconfirmed.on_confirmed(call.request)
+            self._session.own_writes.on_confirmed(call.request, call.receipt)
         return result
 
     def _read_health(self, target: Target, step: NextStep, response: Any, trailers: Any) -> Failure | None:

@@ -59,8 +59,8 @@ def wait_for_copies(
             those that have. The writes stay in effect, and you can wait again.
         SessionLostError: a write was lost with its node. A view raises this in each further wait, and a client until
             its next write.
-        InvalidArgumentError: the caller needs a view from `with_receipt`. Without one or `session`, only the thread
-            that created a client, or one asyncio task, may wait.
+        InvalidArgumentError: the caller needs a view from `with_receipt`. Without one or `session`, only the main
+            thread, or the first asyncio task that does so, may wait.
     """
     if type(nodes) is not int or not 1 <= nodes < 2**32:
         raise checked.invalid_argument("nodes", f"must be a number of nodes, at least 1, not {nodes!r}")

@@ -113,7 +113,7 @@ class CallGate:
 
     def finish_handover(self, handover: SessionHandover, call: ClientCall[Any], token: Any) -> bool:
         """Move if the put has won, and return whether it has. A node ignores a clock that is far ahead of its own."""
-        self._session.add_write(call, token)
+        self._session.own_writes.add(token, call.receipt)
         is_alone = time.monotonic() < self._handover_until or len(self.open_calls) == 1
         if not (is_alone and self._session.supersede_puts(handover.puts, token)):
             return False

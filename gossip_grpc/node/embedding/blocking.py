@@ -20,6 +20,7 @@ from typing import Any, NoReturn, Self
 from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
 from gossip_grpc.client.groups import Cluster
 from gossip_grpc.client.limiter_transport import LimiterTransport
+from gossip_grpc.client.own_writes import Receipt
 from gossip_grpc.client.results import Session
 from gossip_grpc.common.platforms.waits import wait_for_item
 from gossip_grpc.errors import DeadlineError, SessionLostError, UnavailableError
@@ -110,7 +111,7 @@ class BlockingNode(Cluster):
         with self._start_lock:
             if self._thread is not None and not self._thread.ended.is_set:
                 raise RuntimeError("the node is already running; stop it before you start it again")
-            thread = self._thread = _NodeThread(_ThreadedNode(self.config, self._buffered))
+            thread = self._thread = _NodeThread(_ThreadedNode(self.config, self._buffered, self._own_events))
             thread.start()
         try:
             thread.start_finished.wait(None)
@@ -142,6 +143,9 @@ class BlockingNode(Cluster):
             if not thread.is_current:
                 thread.ended.wait(None)
                 thread.join(GRACE_PERIOD)
+
+    def _create_receipt(self) -> Receipt:
+        return self._own_events.create_receipt()
 
     def run[T](self, call: ClientCall[T], /) -> T:
         """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""
@@ -248,9 +252,9 @@ class _ThreadedNode(Node):
     one half applied.
     """
 
-    def __init__(self, config: Config, buffered: BufferedCalls) -> None:
+    def __init__(self, config: Config, buffered: BufferedCalls, own_events: OwnEvents) -> None:
         super().__init__(config)
-        self._buffered = buffered
+        self._buffered, self._own_events = buffered, own_events
 
     def read_in_this_thread(self, call: ClientCall[Any]) -> Any:
         """Read without a lock. Returns `_CONFLICT` if the node's thread has changed the store meanwhile.

@@ -1,6 +1,7 @@
-"""The events that an application has published at its embedded node.
+"""The writes of an application that its embedded node may no longer hold.
 
-Its waits for copies cover all that the node holds. That is not enough for events, which the node soon drops.
+Its waits for copies cover all that the node holds. That is not enough for events, which the node soon drops, or for the
+writes from before a restart.
 """
 
 from __future__ import annotations
@@ -8,22 +9,38 @@ from __future__ import annotations
 from copy import deepcopy
 from dataclasses import replace
 from typing import Any
+from weakref import WeakSet
 
 from gossip_grpc.client.calls import ClientCall
-from gossip_grpc.client.own_writes import OwnWrites
-from gossip_grpc.client.results import Session
+from gossip_grpc.client.own_writes import OwnWrites, Receipt
+from gossip_grpc.client.results import Dot, Origin, Session
 from gossip_grpc.client.transport.retries import is_provable_write
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import SessionLostError
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 from gossip_grpc.gen.gossip.v1.event_pb2 import EventServicePublishRequest
 
 
 class OwnEvents:
-    """Use it in the caller's thread or task, to which a loss is reported."""
+    """Call `attach` in the application's thread or task, because only one of them may wait without a receipt."""
 
     def __init__(self) -> None:
         self._writes = OwnWrites()
-        self._has_published = self._has_reported_loss = False
+        self._receipts: WeakSet[Receipt] = WeakSet()
+        self._can_report_loss = self._has_reported_loss = False
+
+    def create_receipt(self) -> Receipt:
+        """Return the receipt of a new view."""
+        self._receipts.add(receipt := Receipt())
+        return receipt
+
+    def on_stop(self, store: Store) -> None:
+        """Make later waits prove all writes of the run that ends."""
+        self._can_report_loss = True
+        token = Session(complete=(Dot(Origin(*store.origin), store.coverage.sequence(store.origin)),))
+        for receipt in self._receipts.copy():
+            receipt.add(token)
+        self._writes.add(token, Receipt())  # with a receipt, because a stop repeats no lost write
 
     def attach[T](self, call: ClientCall[T]) -> ClientCall[T]:
         """Add the events to a wait for copies that has no session."""
@@ -31,7 +48,7 @@ class OwnEvents:
             return call
         request, receipt = deepcopy(call.request), call.receipt or self._writes
         token = receipt.unconfirmed.select(request, receipt.build_token(Session()))
-        if call.receipt is None and self._has_published:  # until then, no wait can report a loss
+        if call.receipt is None and self._can_report_loss:
             self._writes.claim_waits()
         request.session.MergeFromString(token.to_bytes())
         request.all_writes = True
@@ -40,13 +57,11 @@ class OwnEvents:
     def on_result(self, call: ClientCall[Any], result: Any) -> None:
         """Record the success of a call from `attach`. Any write releases the events that were reported as lost."""
         if type(call.request) is EventServicePublishRequest:
-            self._has_published = True
-            for receipt in {self._writes, call.receipt or self._writes}:
-                receipt.add(result)
+            self._can_report_loss = True
+            self._writes.add(result, call.receipt)
         elif type(call.request) is ClusterServiceWaitForCopiesRequest:
-            for receipt in {self._writes, call.receipt or self._writes}:
-                receipt.unconfirmed.on_confirmed(call.request)
-        elif self._has_reported_loss and is_provable_write(call.message):
+            self._writes.on_confirmed(call.request, call.receipt)
+        elif self._has_reported_loss and call.receipt is None and is_provable_write(call.message):
             self._writes.drop_reported()
 
     def on_loss(self, call: ClientCall[Any], error: SessionLostError) -> None:

@@ -2,8 +2,9 @@
 
 import asyncio
 import logging
+import pickle
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from dataclasses import replace
 from functools import partial
 from itertools import chain, repeat
@@ -14,6 +15,7 @@ import pytest
 
 from gossip_grpc import (
     AsyncClient,
+    BlockingNode,
     Client,
     DeadlineError,
     InvalidArgumentError,
@@ -31,7 +33,7 @@ from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc
 from gossip_grpc.node.server import session_waits
 from gossip_grpc.node.server.copies import requests, unconfirmed, waits
 from gossip_grpc.node.storage.backups import read_stored_records
-from tests.support.nodes import agree, cluster, config, failing_disks, until
+from tests.support.nodes import agree, cluster, config, failing_disks, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 from tests.support.samples import register
@@ -163,6 +165,34 @@ async def test_each_request_that_runs_its_calls_as_separate_jobs_of_a_pool_learn
                     await run(partial(request.wait_for_copies, timeout=CALL_TIMEOUT))
             with pytest.raises(InvalidArgumentError, match="with_receipt"):
                 await run(client.wait_for_copies)
+
+
+@pytest.mark.parametrize("has_copy", [True, False])
+@pytest.mark.parametrize("write", ["put", "increment"])
+def test_a_wait_at_a_restarted_node_without_a_disk_proves_the_earlier_writes(write, has_copy, monkeypatch):
+    shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    with BlockingNode(config("a")) as a, BlockingNode(config("b")) as b:
+
+        def join():
+            a.join(b.peer_address)
+            wait_until(lambda: [member.status for member in a.members()] == ["alive", "alive"])
+
+        if has_copy:
+            join()
+        WRITES[write](request := a.with_receipt())
+        a.stop()
+        a.start()
+        a.wait_ready()
+        join()
+        for caller in (request, a):
+            with nullcontext() if has_copy else pytest.raises(SessionLostError):
+                assert caller.wait_for_copies(timeout=CALL_TIMEOUT)
+        assert a.with_receipt().wait_for_copies(timeout=CALL_TIMEOUT)
+
+
+def test_a_view_cannot_be_pickled():
+    with Client() as client, pytest.raises(TypeError, match="pass the client"):
+        pickle.dumps(client.with_receipt())
 
 
 async def test_a_mirror_of_the_client_shows_the_writes_of_a_view_at_once():

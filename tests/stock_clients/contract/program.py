@@ -218,7 +218,7 @@ def respond(*words):
 with client, resources:
     respond("ready")
     for request in sys.stdin:
-        if request.split()[2] == "copies":  # only the client's creator may wait without a receipt
+        if request.split()[2] == "copies":  # only the main thread may wait without a receipt
             serve(request)
         else:
             threading.Thread(target=serve, args=[request], daemon=True).start()

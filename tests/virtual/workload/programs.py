@@ -41,15 +41,18 @@ class Writer:
 
     def run(self, addresses, stopping):
         with Client(addresses) as client:
+            request = client.with_receipt()
             for number in itertools.count():
                 if stopping.wait(self._random.uniform(0, 1)):
                     return
                 try:
-                    self._run_round(client, f"{self.name}-{number}")
+                    self._run_round(request, f"{self.name}-{number}")
                 except GossipError as error:
                     self._history.errors.append(error)
                     if isinstance(error, SessionLostError):  # the client has said so, and owes these writes no more
                         self._unconfirmed.clear()
+                if not self._unconfirmed:
+                    request = client.with_receipt()
 
     def _run_round(self, client, name):
         history = self._history
