@@ -20,7 +20,6 @@ from typing import Any, NoReturn, Self
 from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
 from gossip_grpc.client.groups import Cluster
 from gossip_grpc.client.limiter_transport import LimiterTransport
-from gossip_grpc.client.own_writes import Receipt
 from gossip_grpc.client.results import Session
 from gossip_grpc.common.platforms.waits import wait_for_item
 from gossip_grpc.errors import DeadlineError, SessionLostError, UnavailableError
@@ -143,9 +142,6 @@ class BlockingNode(Cluster):
             if not thread.is_current:
                 thread.ended.wait(None)
                 thread.join(GRACE_PERIOD)
-
-    def _create_receipt(self) -> Receipt:
-        return self._own_events.create_receipt()
 
     def run[T](self, call: ClientCall[T], /) -> T:
         """Execute a unary call. The methods of `kv`, `counter` and the other groups use this."""

@@ -14,7 +14,6 @@ from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import ClientCall, Stream
 from gossip_grpc.client.groups import AsyncCluster
 from gossip_grpc.client.limiter_transport import LimiterTransport
-from gossip_grpc.client.own_writes import Receipt
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.streaming.positions import StreamPosition
 from gossip_grpc.client.transport.failures import error_for
@@ -94,7 +93,6 @@ class Node(BareNode, AsyncCluster):
         super()._on_ready()
         self._loop = asyncio.get_running_loop()
         self._buffered.attach(self.engine.hits, self.engine.store)
-        self._exit_stack.callback(lambda: self._own_events.on_stop(self.engine.store))
         self._exit_stack.callback(self._buffered.detach)
         self._exit_stack.callback(self._check_leave)
         # unsupervised: it only waits for its cancellation
@@ -135,10 +133,9 @@ class Node(BareNode, AsyncCluster):
         is_recent = write_age < self.driver.now() - self.engine.view.scheduler.replicated_at
         is_expected = bool(self.storage or self.engine.sync_state.members > 1)
         self._warn_of_unconfirmed_writes(has_lost_hits=is_recent and not is_saved and is_expected)
+        if max(self._written_at, self._buffered.used_at) > -inf:
+            self._own_events.on_stop(self.engine.store)
         self._written_at = self._buffered.used_at = -inf
-
-    def _create_receipt(self) -> Receipt:
-        return self._own_events.create_receipt()
 
     def _describe_stop(self) -> str | None:
         return None if self._stop_task is None else self.failure or "the node has stopped"

@@ -26,16 +26,11 @@ class OwnEvents:
 
     def __init__(self) -> None:
         self._writes = OwnWrites()
-        self._receipts: WeakSet[Receipt] = WeakSet()
+        self._receipts: WeakSet[Receipt] = WeakSet()  # of the views that have written
         self._can_report_loss = self._has_reported_loss = False
 
-    def create_receipt(self) -> Receipt:
-        """Return the receipt of a new view."""
-        self._receipts.add(receipt := Receipt())
-        return receipt
-
     def on_stop(self, store: Store) -> None:
-        """Make later waits prove all writes of the run that ends."""
+        """Make later waits prove all writes of a run in which the application has written."""
         self._can_report_loss = True
         token = Session(complete=(Dot(Origin(*store.origin), store.coverage.sequence(store.origin)),))
         for receipt in self._receipts.copy():
@@ -44,6 +39,8 @@ class OwnEvents:
 
     def attach[T](self, call: ClientCall[T]) -> ClientCall[T]:
         """Add the events to a wait for copies that has no session."""
+        if call.receipt is not None and is_provable_write(call.message):
+            self._receipts.add(call.receipt)
         if type(call.request) is not ClusterServiceWaitForCopiesRequest or call.request.HasField("session"):
             return call
         request, receipt = deepcopy(call.request), call.receipt or self._writes

@@ -179,15 +179,27 @@ def test_a_wait_at_a_restarted_node_without_a_disk_proves_the_earlier_writes(wri
 
         if has_copy:
             join()
+        unused = a.with_receipt()
         WRITES[write](request := a.with_receipt())
         a.stop()
         a.start()
         a.wait_ready()
         join()
-        for caller in (request, a):
+        for caller in (request, a, a):
             with nullcontext() if has_copy else pytest.raises(SessionLostError):
                 assert caller.wait_for_copies(timeout=CALL_TIMEOUT)
-        assert a.with_receipt().wait_for_copies(timeout=CALL_TIMEOUT)
+            WRITES[write](a.with_receipt())  # another caller's write repeats nothing
+        assert unused.wait_for_copies(timeout=CALL_TIMEOUT)
+
+
+async def test_a_restart_loses_nothing_of_an_application_that_has_not_written():
+    async with Node(config("b")) as b:
+        async with (a := Node(config("a"))):
+            pass
+        async with a:
+            await a.join(b.peer_address)
+            await agree(a, b)
+            assert await a.wait_for_copies(timeout=CALL_TIMEOUT)
 
 
 def test_a_view_cannot_be_pickled():
