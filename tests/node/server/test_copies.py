@@ -147,12 +147,15 @@ async def test_each_request_that_runs_its_calls_as_separate_jobs_of_a_pool_learn
         addresses = [node.client_address for node in (doomed, *others)]
         with Client(addresses, shuffle=False, prefer_in_sync=False) as client, ThreadPoolExecutor(1) as pool:
             run = partial(asyncio.get_running_loop().run_in_executor, pool)
+            await run(WRITES["put"], earlier := client.with_receipt())
+            await agree(doomed, *others)
             await cut_off(doomed, *others)
             requests = {write: client.with_receipt() for write in WRITES.values()}
             for write, request in requests.items():
                 await run(write, request)
             await doomed.stop()
             await until(lambda: all(one.engine.membership.status("n0") == "DEAD" for one in others))
+            assert await run(partial(earlier.wait_for_copies, timeout=CALL_TIMEOUT))
             for write, request in requests.items():
                 with pytest.raises(SessionLostError, match="make those writes again"):
                     await run(partial(request.wait_for_copies, timeout=CALL_TIMEOUT))
