@@ -285,12 +285,12 @@ def test_watches_that_start_together_share_one_status_call() -> None:
         raise PermissionDeniedError("no token")
 
     sources = TemplateSources(SimpleNamespace(status=status))
-    before = threading.active_count()
+    before = set(threading.enumerate())  # not their number, because those of earlier tests may end meanwhile
     for number in range(50):
         sources.key(f"{number}/a")
     with ThreadPoolExecutor(1) as pool:
         started = pool.submit(sources.update_watches)
-        wait_until(lambda: calls and threading.active_count() > before + 50)
+        wait_until(lambda: calls and len(set(threading.enumerate()) - before) > 50)
         count = len(calls)
         may_fail.set()
         with pytest.raises(PermissionDeniedError):
