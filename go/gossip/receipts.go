@@ -3,6 +3,7 @@ package gossip
 import (
 	"cmp"
 	"context"
+	"encoding/base64"
 	"slices"
 	"strings"
 	"sync"
@@ -90,6 +91,15 @@ func (r *receipt) add(response any) {
 	}
 }
 
+// addPartialUpload adds the batches that a failed PutMany has written.
+func (r *receipt) addPartialUpload(failure error) {
+	var session gossipv1.Session
+	token, err := base64.RawURLEncoding.DecodeString(findErrorInfo(failure).GetMetadata()["session"])
+	if err == nil && len(token) > 0 && proto.Unmarshal(token, &session) == nil {
+		r.add(&gossipv1.KeyValueServicePutManyResponse{Session: &session})
+	}
+}
+
 // attachTo returns a request with the receipt as its session, unless the request has its own, or takes none.
 func (r *receipt) attachTo(request any) any {
 	message, ok := request.(interface {
@@ -120,8 +130,10 @@ type receiptStream struct {
 
 func (s receiptStream) RecvMsg(response any) error {
 	err := s.ClientStream.RecvMsg(response)
-	if err == nil && s.isUpload {
+	if s.isUpload && err == nil {
 		s.receipt.add(response)
+	} else if s.isUpload {
+		s.receipt.addPartialUpload(err)
 	}
 	return err
 }

@@ -12,6 +12,7 @@ from collections.abc import Iterable, Mapping
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall, RequestStream
 from gossip_grpc.client.results import Item, Json, Session, Value, Written
+from gossip_grpc.client.results.session import read_error_token
 from gossip_grpc.errors import GossipError
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 
@@ -69,7 +70,7 @@ class Upload:
                 node_bound=checked.check_flag(f"{path}.node_bound", node_bound),
             )
         except GossipError as error:
-            error.metadata["written"] = str(self.written.count)
+            self._report_progress(error)
             raise
         size = message.ByteSize() + 4  # plus its tag and length in the batch
         call = None
@@ -89,15 +90,22 @@ class Upload:
         return self._build_call() if self._batches else None
 
     def adjust_error(self, error: GossipError) -> None:
-        """Make a call's error refer to the whole upload: the total written, and the caller's entry indexes."""
-        written = self.written.count + int(error.metadata.get("written", 0))
-        error.metadata["written"] = str(written)
+        """Make a call's error refer to the whole upload: all that is written, and the caller's entry indexes."""
+        written = self._report_progress(error)
 
         def count_all(text: str) -> str:
             return _INDEX.sub(lambda found: f"entries[{written + int(found[1])}]", text)
 
         error.args = (count_all(str(error)),)
         error.fields = {count_all(field): count_all(text) for field, text in error.fields.items()}
+
+    def _report_progress(self, error: GossipError) -> int:
+        """Add the earlier calls to an error's `written` and `session`, and return the total."""
+        written = self.written.count + int(error.metadata.get("written", 0))
+        error.metadata["written"] = str(written)
+        if self.written.count:
+            error.metadata["session"] = str(self.written.session.merge(read_error_token(error) or Session()))
+        return written
 
     def _close_batch(self) -> None:
         self._batches.append(self._batch)

@@ -295,7 +295,7 @@ async def lone_node(start_node):
 async def test_each_caller_of_a_shared_client_learns_of_its_lost_write(lone_node, connect):
     address, lose_writes = lone_node
     programs = await connect(address)
-    callers = {"first": "receipt-put", "second": "receipt-put", "stream": "receipt-upload"}
+    callers = {"first": "receipt-put", "second": "receipt-put", "stream": "receipt-upload", "part": "failed-upload"}
     sales = {key: open_streams(programs, "sell", key, mode) for key, mode in callers.items()}
     for streams in sales.values():
         await expect_last(streams, "written")

@@ -1,5 +1,6 @@
 // The proof of some writes. WaitForCopies in cluster.proto states the rules.
-import { create, type DescMethod, getOption } from "@bufbuild/protobuf";
+import { create, type DescMethod, fromBinary, getOption } from "@bufbuild/protobuf";
+import { GossipError } from "./errors.js";
 import { type EventRange, Retry, rule, type Session, SessionSchema } from "./gen/gossip/v1/common_pb.js";
 import { nameOrigin, Sequences } from "./sequences.js";
 
@@ -57,4 +58,14 @@ export function recordWrite(receipt: Receipt | undefined, method: DescMethod, re
   const isWrite = getOption(method, rule).retry !== Retry.READ_ONLY;
   if (isWrite && DATA_METHODS.test(`${method.parent.name}.${method.name}`))
     receipt?.add((response as { session?: Session }).session ?? create(SessionSchema));
+}
+
+/** Adds the batches that a failed PutMany has written to the receipt. */
+export function recordPartialUpload(receipt: Receipt | undefined, error: unknown): void {
+  if (!(error instanceof GossipError && error.metadata.written && error.metadata.session)) return;
+  try {
+    receipt?.add(fromBinary(SessionSchema, Buffer.from(error.metadata.session, "base64url")));
+  } catch {
+    // A malformed token must not hide the error.
+  }
 }

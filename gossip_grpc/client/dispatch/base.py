@@ -5,7 +5,7 @@ from __future__ import annotations
 import time
 from abc import ABC, abstractmethod
 from collections.abc import Iterator, Sequence
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from dataclasses import replace
 from typing import TYPE_CHECKING, Any
 from uuid import uuid4
@@ -14,7 +14,7 @@ import grpc
 
 from gossip_grpc.client.calls import ClientCall, RequestStream, Stream
 from gossip_grpc.client.own_writes import OwnWrites
-from gossip_grpc.client.results import Session
+from gossip_grpc.client.results.session import read_error_token
 from gossip_grpc.client.transport import connections
 from gossip_grpc.client.transport.chooser import NodePreferences
 from gossip_grpc.client.transport.connector import Connector
@@ -26,7 +26,7 @@ from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OpenSt
 from gossip_grpc.client.transport.probes import read_health
 from gossip_grpc.client.transport.retries import is_provable_write, leaves_node_state
 from gossip_grpc.common.request_ids import format_request_id
-from gossip_grpc.errors import GossipError, InvalidArgumentError, Reason, ResourceExhaustedError
+from gossip_grpc.errors import GossipError, Reason, ResourceExhaustedError
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, event_pb2
 from gossip_grpc.process.runtime.process import ProcessLocal
 
@@ -171,9 +171,8 @@ class BaseDispatcher(ABC):
         if connection.is_aborted:
             failed = aborted_error()
         failure = failure_of(failed, address=connection.target.address, timeout=timeout)
-        if token := failure.error.metadata.get("session"):  # the key was deleted, and the deletion is a write too
-            with suppress(InvalidArgumentError):  # a malformed token must not hide the error
-                self._session.add_token(Session.parse(token))
+        if token := read_error_token(failure.error):
+            self._session.add_token(token)
         if failure.error.reason == Reason.FOREIGN_CLUSTER:
             self.connector.cluster.log_foreign_node(connection.target.address, failure.error)
         return replace(failure, is_overload=connection.is_overloaded(failure, timeout))
@@ -183,6 +182,8 @@ class BaseDispatcher(ABC):
     ) -> Failure:
         """Classify a failed call. Lost writes leave the session only here, because a call reports them."""
         failure = self._classify_error(failed, connection, timeout)
+        if isinstance(call.request, RequestStream) and (token := read_error_token(failure.error)):
+            self._session.own_writes.add(token, call.receipt)  # the upload's earlier batches stay written
         if lost := failure.error.metadata.get("lost"):
             self._session.drop_lost_writes(lost)
             if type(call.request) is _WaitRequest:

@@ -12,7 +12,7 @@ import pytest
 from google.rpc.error_details_pb2 import BadRequest, ErrorInfo
 from grpc_status import rpc_status
 
-from gossip_grpc.client import AsyncClient, Client, InvalidArgumentError, Item, ResourceExhaustedError
+from gossip_grpc.client import AsyncClient, Client, InvalidArgumentError, Item, ResourceExhaustedError, Session, upload
 from gossip_grpc.client.results import Value
 from gossip_grpc.client.upload import MAX_BATCH_ENTRIES, MAX_CALL_BATCHES, Upload
 from gossip_grpc.errors import KeyNotFoundError, UnavailableError
@@ -227,6 +227,22 @@ async def test_an_error_uses_the_entry_index_of_the_caller_and_reports_the_numbe
             assert str(caught.value) == f"entries[{len(PAIRS)}].key is empty; give 1 to 512 bytes of UTF-8"
             assert list(caught.value.fields) == [f"entries[{len(PAIRS)}].key"]
             assert caught.value.metadata["written"] == str(len(PAIRS) // MAX_BATCH_ENTRIES * MAX_BATCH_ENTRIES)
+            store = node.engine.store
+            (end,) = Session.parse(caught.value.metadata["session"]).complete
+            assert end.sequence == store.coverage.sequence(store.origin)
+
+
+@pytest.mark.parametrize("wrong", [("", "v"), None], ids=["rejected by the node", "rejected by the client"])
+async def test_an_error_has_the_token_of_the_earlier_calls(node: Node, wrong: object, monkeypatch) -> None:
+    monkeypatch.setattr(upload, "MAX_CALL_BYTES", 1)  # one entry in each call
+    async with AsyncClient(node.client_address) as client:
+        with pytest.raises(InvalidArgumentError) as caught:
+            await client.kv.put_many([("a", "v"), ("b", "v"), wrong])
+    written = int(caught.value.metadata["written"])
+    assert (
+        Session.parse(caught.value.metadata["session"]).complete[0].sequence
+        == (await node.kv.get("ab"[written - 1])).dot.sequence
+    )
 
 
 async def test_a_blocking_client_reports_the_number_written_too(small: Node) -> None:

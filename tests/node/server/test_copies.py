@@ -24,6 +24,7 @@ from gossip_grpc import (
     UnavailableError,
 )
 from gossip_grpc.client import Copy, Session
+from gossip_grpc.client.upload import MAX_BATCH_ENTRIES
 from gossip_grpc.core.copies.retirement import Retirements
 from gossip_grpc.core.copies.unconfirmed import ProgressQuery
 from gossip_grpc.core.model.records import Dot, Origin
@@ -129,7 +130,14 @@ async def test_a_wait_fails_for_a_lost_write_until_the_client_has_written_again(
             assert await client.wait_for_copies(timeout=CALL_TIMEOUT)
 
 
+def upload_in_part(view):
+    with pytest.raises(InvalidArgumentError) as caught:
+        view.kv.put_many([*[("part", "1")] * MAX_BATCH_ENTRIES, ("", "1")])
+    assert caught.value.metadata["written"] == str(MAX_BATCH_ENTRIES)
+
+
 WRITES = {
+    "failed put_many": upload_in_part,
     "put": lambda view: view.kv.put("put", "1"),
     "put_many": lambda view: view.kv.put_many({"many": "1"}),
     "delete": lambda view: view.kv.delete("old"),

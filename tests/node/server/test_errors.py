@@ -557,7 +557,7 @@ async def test_a_failed_upload_always_reports_the_number_written(made: Bench) ->
     for wrong in (batch(""), b"\xff\xff", b"x" * 9_000_000):
         told = await made.fail(PUT_MANY, batch("a", "b"), wrong)
         assert told.reason in (Reason.INVALID_ARGUMENT, Reason.MALFORMED, Reason.MESSAGE_LIMIT)
-        assert told.metadata == {"written": "2"}
+        assert told.metadata == {"written": "2", "session": ANY}
 
 
 async def test_an_error_that_quotes_very_long_input_still_arrives(

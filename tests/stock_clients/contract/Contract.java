@@ -206,7 +206,7 @@ public class Contract {
     for (int round = 0; round < 2; round++) {
       var client = shared.withReceipt(new Receipt());
       if (mode.endsWith("upload")) {
-        upload(client, key);
+        upload(client, key, mode.equals("failed-upload"));
       } else if (mode.equals("publish")) {
         client.publish(key, "sale");
       } else {
@@ -218,15 +218,20 @@ public class Contract {
     }
   }
 
-  static void upload(GossipClient client, String key) throws InterruptedException {
+  static void upload(GossipClient client, String key, boolean shouldFail) throws InterruptedException {
     var entry = PutManyEntry.newBuilder().setKey(key).setValue(Value.newBuilder().setText("sale"));
     var call = KeyValueServiceGrpc.newBlockingV2Stub(client.channel()).putMany();
     try {
       call.write(KeyValueServicePutManyRequest.newBuilder().addEntries(entry).build());
+      if (shouldFail) {
+        call.write(KeyValueServicePutManyRequest.getDefaultInstance());
+      }
       call.halfClose();
       call.read();
     } catch (StatusException error) {
-      throw GossipException.from(error);
+      if (!shouldFail || !"1".equals(GossipException.from(error).metadata().get("written"))) {
+        throw GossipException.from(error);
+      }
     }
   }
 

@@ -9,7 +9,7 @@ import threading
 import time
 from queue import SimpleQueue
 
-from gossip_grpc import AsyncClient, Client, ConditionFailedError, GossipError, UnavailableError
+from gossip_grpc import AsyncClient, Client, ConditionFailedError, GossipError, InvalidArgumentError, UnavailableError
 
 logging.basicConfig(level=logging.INFO, format="%(asctime)s %(message)s")
 # With a session, a client that keeps writing stays with an isolated node, so that it can read its own writes.
@@ -171,6 +171,9 @@ def sell(key, mode):
         request = client.with_receipt()
         if mode == "publish":
             request.event.publish(key, "sale")
+        elif mode == "failed-upload":
+            with contextlib.suppress(InvalidArgumentError):  # the node rejects the second batch
+                request.kv.put_many([*[(key, "sale")] * 1000, ("", "sale")])
         else:
             request.kv.put_many({key: "sale"}) if mode.endswith("upload") else request.kv.put(key, "sale")
         yield ["written"]

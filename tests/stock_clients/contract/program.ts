@@ -1,4 +1,5 @@
 // The contract's program in TypeScript. ../contract_programs.py describes the protocol.
+import { rejects } from "node:assert/strict";
 import { createInterface } from "node:readline";
 import { PassThrough } from "node:stream";
 import { Client, type DrainableRegistration, GossipError, type Hold, type Instance, type Mirror, Receipt } from "gossip-grpc";
@@ -120,7 +121,10 @@ const verbs: Record<string, Verb> = {
     for (const _ of [1, 2]) {
       const options = { timeout, receipt: new Receipt() };
       const entries = [{ key, value: { kind: { case: "text" as const, value: "sale" } } }];
-      if (mode.endsWith("upload")) await client.stub(KeyValueService).putMany([{ entries }], options);
+      if (mode === "failed-upload") {
+        const upload = client.stub(KeyValueService).putMany([{ entries }, { entries: [] }], options);
+        await rejects(upload, { reason: "INVALID_ARGUMENT" });
+      } else if (mode.endsWith("upload")) await client.stub(KeyValueService).putMany([{ entries }], options);
       else await client[mode === "publish" ? "publish" : "put"](key, "sale", options);
       yield ["written"];
       await openGate(key);

@@ -65,8 +65,9 @@ type KeyValueServiceClient interface {
 	// UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
 	List(ctx context.Context, in *KeyValueServiceListRequest, opts ...grpc.CallOption) (*KeyValueServiceListResponse, error)
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
-	// batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
+	// rejected, earlier batches stay written: in the ErrorInfo metadata, `written` counts their entries, and `session` is
+	// their session token, as base64url. Only a batch of up to 100 keys and 256 KiB of values is atomic at the other nodes
+	// too.
 	PutMany(ctx context.Context, opts ...grpc.CallOption) (grpc.ClientStreamingClient[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse], error)
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
 	// anything is deleted. Up to 100 keys are an atomic batch.
@@ -241,8 +242,9 @@ type KeyValueServiceServer interface {
 	// UNAVAILABLE (reason NOT_READY), as in every paged listing, unless those are only the last writes of a failed member.
 	List(context.Context, *KeyValueServiceListRequest) (*KeyValueServiceListResponse, error)
 	// Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-	// rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
-	// batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
+	// rejected, earlier batches stay written: in the ErrorInfo metadata, `written` counts their entries, and `session` is
+	// their session token, as base64url. Only a batch of up to 100 keys and 256 KiB of values is atomic at the other nodes
+	// too.
 	PutMany(grpc.ClientStreamingServer[KeyValueServicePutManyRequest, KeyValueServicePutManyResponse]) error
 	// Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
 	// anything is deleted. Up to 100 keys are an atomic batch.

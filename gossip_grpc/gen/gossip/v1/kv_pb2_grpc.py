@@ -149,8 +149,9 @@ class KeyValueServiceServicer:
 
     def PutMany(self, request_iterator, context):
         """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-        rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
-        batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
+        rejected, earlier batches stay written: in the ErrorInfo metadata, `written` counts their entries, and `session` is
+        their session token, as base64url. Only a batch of up to 100 keys and 256 KiB of values is atomic at the other nodes
+        too.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -68,8 +68,9 @@ class KeyValueServiceStub:
     """
     PutMany: _grpc.StreamUnaryMultiCallable[_kv_pb2.KeyValueServicePutManyRequest, _kv_pb2.KeyValueServicePutManyResponse]
     """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-    rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
-    batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
+    rejected, earlier batches stay written: in the ErrorInfo metadata, `written` counts their entries, and `session` is
+    their session token, as base64url. Only a batch of up to 100 keys and 256 KiB of values is atomic at the other nodes
+    too.
     """
     DeleteMany: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteManyRequest, _kv_pb2.KeyValueServiceDeleteManyResponse]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
@@ -141,8 +142,9 @@ class KeyValueServiceAsyncStub(KeyValueServiceStub):
     """
     PutMany: _aio.StreamUnaryMultiCallable[_kv_pb2.KeyValueServicePutManyRequest, _kv_pb2.KeyValueServicePutManyResponse]  # type: ignore[assignment]
     """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-    rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
-    batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
+    rejected, earlier batches stay written: in the ErrorInfo metadata, `written` counts their entries, and `session` is
+    their session token, as base64url. Only a batch of up to 100 keys and 256 KiB of values is atomic at the other nodes
+    too.
     """
     DeleteMany: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteManyRequest, _kv_pb2.KeyValueServiceDeleteManyResponse]  # type: ignore[assignment]
     """Deletes up to 1,000 keys, each as Delete does, with one write to the disk. An invalid key fails the call before
@@ -247,8 +249,9 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.KeyValueServicePutManyResponse, _abc.Awaitable[_kv_pb2.KeyValueServicePutManyResponse]]:
         """Writes many keys. Each message is an all-or-nothing batch, and batches are written in order. If a batch is
-        rejected, earlier batches stay written, and `written` in the ErrorInfo metadata counts their entries. Only a
-        batch of up to 100 keys and 256 KiB of values is atomic at the other nodes too.
+        rejected, earlier batches stay written: in the ErrorInfo metadata, `written` counts their entries, and `session` is
+        their session token, as base64url. Only a batch of up to 100 keys and 256 KiB of values is atomic at the other nodes
+        too.
         """
 
     @_abc_1.abstractmethod

@@ -213,8 +213,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         """Write a stream of entries, batch by batch.
 
         Raises:
-            ProtocolError: a batch was rejected. Earlier batches stay written, and `written` in the metadata counts
-                their entries.
+            ProtocolError: a batch was rejected. Earlier batches stay written. In the metadata, `written` counts their
+                entries, and `session` is their token.
         """
         node = self._node
         written = durable = 0
@@ -239,11 +239,12 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                 await asyncio.sleep(0)
             await node.wait_durable(durability)
         except ProtocolError as error:
-            error.metadata["written"] = str(await _count_durable(node, durability, written, durable))
+            written = await _count_durable(node, durability, written, durable)
+            error.metadata["written"] = str(written)
+            if written:
+                error.metadata["session"] = common.format_token(_encode_upload_session(node, last))
             raise
-        clock = node.engine.store.clock.time
-        session = common.encode_session([record.dot for record in last], clock)
-        _cover_earlier_writes(session)
+        session = _encode_upload_session(node, last)
         return kv_pb2.KeyValueServicePutManyResponse(session=session, written=written, durability=durability)
 
     def Watch(
@@ -261,6 +262,13 @@ def _cover_earlier_writes(session: common_pb2.Session) -> None:
     """Let the dot of a batch's last write stand for all of this node's writes up to it, which keeps the token small."""
     session.complete.extend(session.dots)
     del session.dots[:]
+
+
+def _encode_upload_session(node: RunningNode, last: list[Record]) -> common_pb2.Session:
+    """Return the token of an upload, from its last write."""
+    session = common.encode_session([record.dot for record in last], node.engine.store.clock.time)
+    _cover_earlier_writes(session)
+    return session
 
 
 async def _count_durable(

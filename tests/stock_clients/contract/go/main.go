@@ -298,7 +298,12 @@ func write(ctx context.Context, client *gossip.Client, key, mode string) error {
 		return err
 	}
 	_ = upload.Send(&gossipv1.KeyValueServicePutManyRequest{Entries: []*gossipv1.PutManyEntry{{Key: key, Value: gossip.Text("sale")}}})
-	_, err = upload.CloseAndRecv()
+	if mode == "failed-upload" {
+		_ = upload.Send(&gossipv1.KeyValueServicePutManyRequest{})
+	}
+	if _, err = upload.CloseAndRecv(); mode == "failed-upload" && gossip.Reason(err) == "INVALID_ARGUMENT" {
+		return nil
+	}
 	return err
 }
 

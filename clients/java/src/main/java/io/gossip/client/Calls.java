@@ -4,6 +4,7 @@ import static java.util.concurrent.TimeUnit.SECONDS;
 
 import com.google.protobuf.DescriptorProtos.MethodOptions;
 import com.google.protobuf.ExtensionLite;
+import com.google.protobuf.InvalidProtocolBufferException;
 import com.google.protobuf.Message;
 import io.gossip.v1.ClusterServiceWaitForCopiesRequest;
 import io.gossip.v1.Common;
@@ -15,9 +16,11 @@ import io.grpc.CallOptions;
 import io.grpc.ClientInterceptor;
 import io.grpc.Context;
 import io.grpc.Deadline;
+import io.grpc.Metadata;
 import io.grpc.MethodDescriptor;
 import io.grpc.Status;
 import io.grpc.protobuf.ProtoMethodDescriptorSupplier;
+import java.util.Base64;
 import java.util.Optional;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
@@ -120,6 +123,21 @@ final class Calls {
     var field = message.getDescriptorForType().findFieldByName("session");
     if (field != null && message.getField(field) instanceof Session session) {
       receipt.add(session);
+    }
+  }
+
+  /** Adds the batches that a failed PutMany has written to a receipt, which may be null. */
+  static void recordPartialUpload(Receipt receipt, Status status, Metadata trailers) {
+    if (receipt == null || status.isOk()) {
+      return;
+    }
+    var details = GossipException.from(status.asException(trailers)).metadata();
+    if (details.containsKey("written") && details.containsKey("session")) {
+      try {
+        receipt.add(Session.parseFrom(Base64.getUrlDecoder().decode(details.get("session"))));
+      } catch (InvalidProtocolBufferException | IllegalArgumentException _) {
+        // A malformed token must not hide the error.
+      }
     }
   }
 

@@ -46,6 +46,7 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
 
       @Override
       public void onClose(Status status, Metadata trailers) {
+        Calls.recordPartialUpload(receipt, status, trailers);
         // As the cause, a GossipException keeps Spring from taking a broken connection for that of a browser.
         super.onClose(status.getCause() == null ? status : status.withCause(GossipException.from(status.asException(trailers))), trailers);
       }
