@@ -24,9 +24,9 @@ from gossip_grpc.common.lazy_exports import export_lazily
 if TYPE_CHECKING:
     from gossip_grpc.client.asynchronous import AsyncClient
     from gossip_grpc.client.blocking import Client
-    from gossip_grpc.client.groups import AsyncReceiptView, ReceiptView
     from gossip_grpc.client.limiter.limiter import Limiter
     from gossip_grpc.client.locks import AsyncHold, Hold
+    from gossip_grpc.client.receipt_views import AsyncReceiptView, ReceiptView
     from gossip_grpc.client.results import (
         Answer,
         AnswerStatus,
@@ -123,7 +123,7 @@ else:
             "gossip_grpc.errors",
             ".results",
             ".locks",
-            ".groups",
+            ".receipt_views",
             ".streaming.mirrors",
             ".streaming.readers",
             ".streaming.registrations",

@@ -14,11 +14,12 @@ from griffe import ExprCall, ExprName, ExprSubscript, ExprTuple
 
 
 class GeneratedMethods(griffe.Extension):
-    """Turns the assignments in `client/groups.py` into documented methods."""
+    """Turns the assignments in the client's classes into documented methods."""
 
     def on_package(self, *, pkg: griffe.Module, **_: Any) -> None:
         """Rewrites the classes once the whole package is loaded, when names in other modules can be resolved."""
-        for owner in pkg["client.groups"].members.values():
+        modules = pkg["client.clusters"], pkg["client.groups"], pkg["client.receipt_views"]
+        for owner in (member for module in modules for member in module.members.values()):
             if not isinstance(owner, griffe.Class):
                 continue
             for name, member in list(owner.members.items()):

@@ -18,7 +18,7 @@ from queue import Empty, SimpleQueue
 from typing import Any, NoReturn, Self
 
 from gossip_grpc.client.calls import CancelToken, ClientCall, Stream
-from gossip_grpc.client.groups import Cluster
+from gossip_grpc.client.clusters import Cluster
 from gossip_grpc.client.limiter_transport import LimiterTransport
 from gossip_grpc.client.results import Session
 from gossip_grpc.common.platforms.waits import wait_for_item

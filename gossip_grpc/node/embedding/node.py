@@ -12,7 +12,7 @@ from typing import Any, NoReturn
 
 from gossip_grpc.client.arguments import check_seconds
 from gossip_grpc.client.calls import ClientCall, Stream
-from gossip_grpc.client.groups import AsyncCluster
+from gossip_grpc.client.clusters import AsyncCluster
 from gossip_grpc.client.limiter_transport import LimiterTransport
 from gossip_grpc.client.results import Session
 from gossip_grpc.client.streaming.positions import StreamPosition

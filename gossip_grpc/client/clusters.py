@@ -1,0 +1,297 @@
+"""The top-level methods of clients and embedded nodes: status, membership, service discovery and locks."""
+
+from __future__ import annotations
+
+from collections.abc import AsyncIterator, Coroutine, Iterable, Iterator, Sequence
+from datetime import timedelta
+from typing import Any, cast
+
+import grpc
+
+from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.groups import AsyncDataGroups, DataGroups
+from gossip_grpc.client.lock_steps import DEFAULT_TTL, HoldState
+from gossip_grpc.client.locks import AsyncHold, Hold, follow_lock, follow_lock_async
+from gossip_grpc.client.membership import DepartureTracker
+from gossip_grpc.client.methods import (
+    async_collecting_method,
+    async_listing_method,
+    async_stream_method,
+    async_unary_method,
+    collecting_method,
+    iter_batches,
+    iter_batches_async,
+    listing_method,
+    stream_method,
+    unary_method,
+)
+from gossip_grpc.client.operations import cluster, copies, discovery, locks
+from gossip_grpc.client.operations import members as member_calls
+from gossip_grpc.client.queries import AsyncQueries, Queries
+from gossip_grpc.client.receipt_views import AsyncReceiptView, ReceiptView
+from gossip_grpc.client.results import Check, Deregistration, LockInfo, Member
+from gossip_grpc.client.streaming.channels import AsyncServiceChannel, ServiceChannel
+from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
+from gossip_grpc.client.streaming.registrations import AsyncRegistration, Registration
+from gossip_grpc.client.transport.connections import ClosedError
+
+
+class Cluster(DataGroups):
+    """The blocking methods for node status, membership and service discovery."""
+
+    status = unary_method(cluster.get_status)
+    members = collecting_method(member_calls.list_members, list)
+    clients = unary_method(cluster.list_clients)
+    explain = unary_method(cluster.explain_member)
+    set_tags = unary_method(cluster.set_tags)
+    forget = unary_method(cluster.forget_member)
+    ping = unary_method(cluster.ping_member)
+    join = unary_method(cluster.join_seeds)
+    leave = unary_method(copies.leave)
+    wait_for_copies = unary_method(copies.wait_for_copies)
+    watch = stream_method(member_calls.watch_members)
+    backup = stream_method(cluster.backup)
+    diagnose = stream_method(cluster.diagnose)
+    get_lock = unary_method(locks.get_lock)
+    resolve = unary_method(discovery.resolve_service)
+    watch_service = stream_method(discovery.watch_service)
+    instances = listing_method(discovery.list_instances)
+    renew = unary_method(discovery.renew_instance)
+    deregister = cast("discovery.DeregisterMethod[bool, Deregistration]", unary_method(discovery.deregister_instance))
+    start_maintenance = unary_method(discovery.start_maintenance)
+    end_maintenance = unary_method(discovery.end_maintenance)
+    list_maintenance = listing_method(discovery.list_maintenance)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.query = Queries(self)
+
+    def with_receipt(self) -> ReceiptView:
+        """Return a view for one request of your service, which waits for copies of its own writes. Makes no call."""
+        return ReceiptView(self)
+
+    def register(
+        self,
+        service: str,
+        port: int,
+        *,
+        address: str = "",
+        tags: Iterable[str] = (),
+        check: str | Check | None = None,
+        wait: float | None = None,
+    ) -> Registration:
+        """Register a service instance, and keep it registered until `close` or the end of a `with` block.
+
+        The instance is removed when this process exits or crashes. If its node fails, the client registers it at
+        another one.
+
+        Args:
+            service: the service name: 1 to 63 characters of `a-z`, `0-9` and `-`.
+            port: the port on which the instance listens.
+            address: the instance's IP address. Defaults to the address from which this client connects, or to the
+                node's address if both are on one machine.
+            tags: up to 32 labels by which lookups can filter, such as `"primary"` or `"version=2"`.
+            check: a health check for the node to run: a target such as `"http:///health"`, or a `Check`.
+            wait: start even if no node is reachable, after waiting at most this many seconds. The registration then
+                has a `problem` and no `instance`, until a node accepts it. With None, that is an error.
+
+        Raises:
+            InvalidArgumentError: an argument is invalid, or a proxy hides the client's address and `address` is empty.
+            ResourceExhaustedError: the node or the client has reached its limit on registrations.
+        """
+        return Registration(
+            self, discovery.build_registration(service, port, address, tags, check), self._add_to_session, max_wait=wait
+        )
+
+    def lock(
+        self, name: str, *, ttl: float | timedelta = DEFAULT_TTL, value: str = "", wait: float | None = None
+    ) -> Hold:
+        """Acquire a lock, and hold it until `release` or the end of a `with` block.
+
+        The hold is renewed after a third of its TTL. A holder can still be paused beyond its end, so pass the hold
+        to `kv.apply` as a condition, or its `token` to whatever else the lock protects.
+
+        Args:
+            name: the lock's name, which counts as a key for permissions.
+            ttl: for how long the lock outlives a crash of this process: 1 to 60 s.
+            value: text for other clients, such as a leader's address.
+            wait: the most seconds to wait for another holder, or through an outage. None waits without a limit.
+
+        Raises:
+            LockHeldError: another holder still has the lock after `wait`.
+        """
+        return Hold(self, HoldState(name, ttl, value, wait, self._default_timeout()))
+
+    def watch_lock(self, name: str) -> Iterator[LockInfo | None]:
+        """Iterate over the holds of a lock, such as the leaders of a service: the present one, and then each change.
+
+        None means that the lock is free. A hold that ends at once may be skipped. The iteration outlasts an outage.
+        """
+        return follow_lock(self, name, self._default_timeout())
+
+    def locks(self, prefix: str = "", *, timeout: float | None = None) -> list[LockInfo]:
+        """Return the held locks whose names begin with a prefix, as the node knows them."""
+        found, token = self.run(locks.list_locks(prefix, "", timeout))
+        while token:
+            more, token = self.run(locks.list_locks(prefix, token, timeout))
+            found += more
+        return found
+
+    def departures(self) -> ResultStream[Member]:
+        """Iterate over the members that fail or leave after this call, until the client is closed.
+
+        Each departure is reported once, with `status` DEAD or LEFT. A member also counts as dead if it restarted
+        without its state before the failure was detected, or was reaped while the client was disconnected.
+        """
+        ending = CancelToken()
+        events = self.stream(member_calls.watch_members(report_sync=True), ending=ending)
+        return ResultStream(iter_batches(events, DepartureTracker().on_event, ClosedError), ending)
+
+    def channel(
+        self,
+        service: str,
+        credentials: grpc.ChannelCredentials | None = None,
+        options: Sequence[tuple[str, Any]] = (),
+    ) -> ServiceChannel:
+        """Return a gRPC channel that balances calls round-robin across the healthy instances of a service.
+
+        Pass it to any generated stub. It prefers the nearest zone, and follows instances as they come and go. Keep this
+        client open while you use the channel.
+
+        Args:
+            service: the service name.
+            credentials: TLS credentials for the instances; None for plaintext.
+            options: gRPC channel options.
+
+        Raises:
+            InvalidArgumentError: the service name is invalid.
+        """
+        return ServiceChannel(self, service, credentials, options, self._default_timeout())
+
+
+class AsyncCluster(AsyncDataGroups):
+    """The asyncio methods for node status, membership and service discovery."""
+
+    status = async_unary_method(cluster.get_status)
+    members = async_collecting_method(member_calls.list_members, list)
+    clients = async_unary_method(cluster.list_clients)
+    explain = async_unary_method(cluster.explain_member)
+    set_tags = async_unary_method(cluster.set_tags)
+    forget = async_unary_method(cluster.forget_member)
+    join = async_unary_method(cluster.join_seeds)
+    leave = async_unary_method(copies.leave)
+    wait_for_copies = async_unary_method(copies.wait_for_copies)
+    ping = async_unary_method(cluster.ping_member)
+    watch = async_stream_method(member_calls.watch_members)
+    backup = async_stream_method(cluster.backup)
+    diagnose = async_stream_method(cluster.diagnose)
+    get_lock = async_unary_method(locks.get_lock)
+    resolve = async_unary_method(discovery.resolve_service)
+    watch_service = async_stream_method(discovery.watch_service)
+    instances = async_listing_method(discovery.list_instances)
+    renew = async_unary_method(discovery.renew_instance)
+    deregister = cast(
+        "discovery.DeregisterMethod[Coroutine[Any, Any, bool], Coroutine[Any, Any, Deregistration]]",
+        async_unary_method(discovery.deregister_instance),
+    )
+    start_maintenance = async_unary_method(discovery.start_maintenance)
+    end_maintenance = async_unary_method(discovery.end_maintenance)
+    list_maintenance = async_listing_method(discovery.list_maintenance)
+
+    def __init__(self) -> None:
+        super().__init__()
+        self.query = AsyncQueries(self)
+
+    def with_receipt(self) -> AsyncReceiptView:
+        """Return a view for one request of your service, which waits for copies of its own writes. Makes no call."""
+        return AsyncReceiptView(self)
+
+    def register(
+        self,
+        service: str,
+        port: int,
+        *,
+        address: str = "",
+        tags: Iterable[str] = (),
+        check: str | Check | None = None,
+        wait: float | None = None,
+    ) -> AsyncRegistration:
+        """Return a registration that keeps a service instance registered inside `async with`.
+
+        The instance is removed when this process exits or crashes. If its node fails, the client registers it at
+        another one. Entering the block raises a `GossipError` if the first registration fails.
+
+        Args:
+            service: the service name: 1 to 63 characters of `a-z`, `0-9` and `-`.
+            port: the port on which the instance listens.
+            address: the instance's IP address. Defaults to the address from which this client connects, or to the
+                node's address if both are on one machine.
+            tags: up to 32 labels by which lookups can filter, such as `"primary"` or `"version=2"`.
+            check: a health check for the node to run: a target such as `"http:///health"`, or a `Check`.
+            wait: start even if no node is reachable, after waiting at most this many seconds. The registration then
+                has a `problem` and no `instance`, until a node accepts it. With None, that is an error.
+        """
+        return AsyncRegistration(
+            self, discovery.build_registration(service, port, address, tags, check), self._add_to_session, max_wait=wait
+        )
+
+    def lock(
+        self, name: str, *, ttl: float | timedelta = DEFAULT_TTL, value: str = "", wait: float | None = None
+    ) -> AsyncHold:
+        """Return a lock that is held inside `async with`. Its loss cancels that block.
+
+        The hold is renewed after a third of its TTL. A holder can still be paused beyond its end, so pass the hold
+        to `kv.apply` as a condition, or its `token` to whatever else the lock protects.
+
+        Args:
+            name: the lock's name, which counts as a key for permissions.
+            ttl: for how long the lock outlives a crash of this process: 1 to 60 s.
+            value: text for other clients, such as a leader's address.
+            wait: the most seconds to wait for another holder, or through an outage. None waits without a limit.
+
+        Raises:
+            LockHeldError: another holder still has the lock after `wait`.
+        """
+        return AsyncHold(self, HoldState(name, ttl, value, wait, self._default_timeout()))
+
+    def watch_lock(self, name: str) -> AsyncIterator[LockInfo | None]:
+        """Iterate over the holds of a lock, such as the leaders of a service: the present one, and then each change.
+
+        None means that the lock is free. A hold that ends at once may be skipped. The iteration outlasts an outage.
+        """
+        return follow_lock_async(self, name, self._default_timeout())
+
+    async def locks(self, prefix: str = "", *, timeout: float | None = None) -> list[LockInfo]:  # noqa: ASYNC109 - a gRPC deadline
+        """Return the held locks whose names begin with a prefix, as the node knows them."""
+        found, token = await self.run(locks.list_locks(prefix, "", timeout))
+        while token:
+            more, token = await self.run(locks.list_locks(prefix, token, timeout))
+            found += more
+        return found
+
+    def departures(self) -> AsyncResultStream[Member]:
+        """Iterate over the members that fail or leave after this call, until the client is closed.
+
+        Each departure is reported once, with `status` DEAD or LEFT. A member also counts as dead if it restarted
+        without its state before the failure was detected, or was reaped while the client was disconnected.
+        """
+        events = self.stream(member_calls.watch_members(report_sync=True))
+        return AsyncResultStream(iter_batches_async(events, DepartureTracker().on_event, ClosedError))
+
+    def channel(
+        self,
+        service: str,
+        credentials: grpc.ChannelCredentials | None = None,
+        options: Sequence[tuple[str, Any]] = (),
+    ) -> AsyncServiceChannel:
+        """Return a gRPC channel that balances calls round-robin across the healthy instances of a service.
+
+        Use it inside `async with`, which waits for the first instance, and pass it to any generated stub. It prefers
+        the nearest zone, and follows instances as they come and go. Keep this client open while you use the channel.
+
+        Args:
+            service: the service name.
+            credentials: TLS credentials for the instances; None for plaintext.
+            options: gRPC channel options.
+        """
+        return AsyncServiceChannel(self, service, credentials, options, self._default_timeout())
