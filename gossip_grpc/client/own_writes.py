@@ -16,6 +16,7 @@ from gossip_grpc.client.results import Dot, Origin, Session
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, MAX_EXACT_DOTS, EventRange, join, join_events
 from gossip_grpc.errors import InvalidArgumentError, Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
+from gossip_grpc.process.runtime.process import current_process
 
 SEQUENCE_BLOCK = 8192
 """A node skips more sequences than this after a crash, so its last write before the crash is the last of a block."""
@@ -113,6 +114,7 @@ class Receipt:
     """The writes that a wait for copies must prove. Like `WriteLog`, it needs no lock."""
 
     def __init__(self) -> None:
+        self.process = current_process()
         self.unconfirmed = UnconfirmedEvents()
         self._log = WriteLog()
 

@@ -4,21 +4,16 @@ from __future__ import annotations
 
 from copy import copy
 from dataclasses import replace
-from typing import TYPE_CHECKING, Any, NoReturn
+from typing import Any, NoReturn
 
 from gossip_grpc.client.calls import ClientCall
-from gossip_grpc.client.methods import (
-    MethodGroup,
-    async_unary_method,
-    unary_method,
-)
-from gossip_grpc.client.operations import (
-    copies,
-)
+from gossip_grpc.client.groups import AsyncDataGroups, DataGroups
+from gossip_grpc.client.methods import MethodGroup, async_unary_method, unary_method
+from gossip_grpc.client.operations import copies
 from gossip_grpc.client.own_writes import Receipt
-
-if TYPE_CHECKING:
-    from gossip_grpc.client.clusters import AsyncCluster, Cluster
+from gossip_grpc.client.transport.retries import is_provable_write
+from gossip_grpc.errors import InvalidArgumentError, Reason
+from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest as _WaitRequest
 
 __all__ = ["AsyncReceiptView", "ReceiptView"]
 
@@ -37,7 +32,7 @@ class ReceiptView(_BaseView):
 
     wait_for_copies = unary_method(copies.wait_for_copies)
 
-    def __init__(self, client: Cluster) -> None:
+    def __init__(self, client: DataGroups) -> None:
         self._client, self._receipt = client, Receipt()
         self.kv = _add_receipt(client.kv, self._receipt)
         """Like `client.kv`."""
@@ -50,7 +45,7 @@ class ReceiptView(_BaseView):
 
     def run[T](self, call: ClientCall[T], /) -> T:
         """Execute a unary call."""
-        return self._client.run(replace(call, receipt=self._receipt))
+        return self._client.run(_bind(call, self._receipt))
 
 
 class AsyncReceiptView(_BaseView):
@@ -62,7 +57,7 @@ class AsyncReceiptView(_BaseView):
 
     wait_for_copies = async_unary_method(copies.wait_for_copies)
 
-    def __init__(self, client: AsyncCluster) -> None:
+    def __init__(self, client: AsyncDataGroups) -> None:
         self._client, self._receipt = client, Receipt()
         self.kv = _add_receipt(client.kv, self._receipt)
         """Like `client.kv`."""
@@ -75,7 +70,19 @@ class AsyncReceiptView(_BaseView):
 
     async def run[T](self, call: ClientCall[T], /) -> T:
         """Execute a unary call."""
-        return await self._client.run(replace(call, receipt=self._receipt))
+        return await self._client.run(_bind(call, self._receipt))
+
+
+def _bind[T](call: ClientCall[T], receipt: Receipt) -> ClientCall[T]:
+    """Give a call a view's receipt. After a fork, neither copy of it would have the other process's writes."""
+    request = call.message
+    if not receipt.process.is_current() and (is_provable_write(request) or type(request) is _WaitRequest):
+        raise InvalidArgumentError(
+            "this view belongs to the parent process, so no wait for copies could cover the writes of both; call "
+            "`with_receipt()` after the fork",
+            reason=Reason.INVALID_ARGUMENT,
+        )
+    return replace(call, receipt=receipt)
 
 
 def _add_receipt[Group](group: Group, receipt: Receipt) -> Group:
@@ -84,6 +91,6 @@ def _add_receipt[Group](group: Group, receipt: Receipt) -> Group:
     for name in vars(group).keys() & vars(type(group)).keys():
         delattr(view, name)  # an embedded node's shortcuts are bound to the original, and would bypass the receipt
     run = view.run
-    view.run = lambda call: run(replace(call, receipt=receipt))
+    view.run = lambda call: run(_bind(call, receipt))
     result: Group = view
     return result

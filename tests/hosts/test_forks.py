@@ -40,6 +40,32 @@ async def test_the_first_read_of_a_mirror_in_a_forked_child_is_current(node: Nod
     assert "the child reads new" in await output(node, "-c", host + FORKED_MIRROR)
 
 
+FORKED_VIEW = """
+import os
+from gossip_grpc import Client, InvalidArgumentError
+
+with Client(os.environ["NODE"], timeout=600) as client:
+    view = client.with_receipt()
+    view.kv.put("sale", "of the parent")
+    if not os.fork():
+        for call in (lambda: view.kv.put("sale", "of the child"), lambda: view.wait_for_copies(timeout=1)):
+            try:
+                call()
+            except InvalidArgumentError as error:
+                print(error)
+        client.with_receipt().kv.put("other", view.kv.get("sale").value)
+        print("the child reads a sale", client.kv.get("other").value, flush=True)
+        os._exit(0)
+    os.wait()
+"""
+
+
+async def test_a_forked_child_can_only_read_through_the_view_of_its_parent(node: Node) -> None:
+    printed = await output(node, "-c", FORKED_VIEW)
+    assert printed.count("call `with_receipt()` after the fork") == 2
+    assert "the child reads a sale of the parent" in printed
+
+
 FORKED_BESIDE_THREADS = """
 import ctypes, os, sys, threading, time
 from gossip_grpc import Client
