@@ -10,6 +10,8 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
+import pytest
+
 from gossip_grpc import Node
 from tests.support.processes import DEADLINE
 
@@ -48,6 +50,17 @@ async def output(node: Node, *arguments: str, until: str | None = None, **variab
             if until is not None and line.startswith(until):
                 return line
             printed += line
-            assert CRASHED not in line, printed  # a server would replace its crashed worker, and hide the crash
+            if CRASHED in line:  # a server would replace its crashed worker, and hide the crash
+                pytest.fail(printed + await _read_traceback(program.stdout))
         assert (await program.wait(), until) == (0, None), printed
         return printed
+
+
+async def _read_traceback(stream: asyncio.StreamReader) -> str:
+    """Return the rest of a crash's report. The pipe stays open if the crashed process was a child."""
+    report = b""
+    with suppress(TimeoutError):
+        async with asyncio.timeout(2):
+            async for line in stream:
+                report += line
+    return report.decode(errors="replace")
