@@ -2,6 +2,7 @@ package gossip_test
 
 import (
 	"context"
+	"fmt"
 	"io"
 	"log/slog"
 	"math/rand/v2"
@@ -10,6 +11,7 @@ import (
 	"sync/atomic"
 	"syscall"
 	"testing"
+	"time"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 	"github.com/gossip-grpc/gossip-grpc/go/gossip"
@@ -49,7 +51,7 @@ func startService(t *testing.T, nodes ...*node) *service {
 type pod struct {
 	lastFlag  atomic.Value
 	instances atomic.Pointer[[]*gossipv1.Instance]
-	losses    atomic.Int64
+	loss      atomic.Pointer[string] // describes the first instance that has vanished
 }
 
 func startPod(t *testing.T, address string, port int) *pod {
@@ -67,8 +69,10 @@ func startPod(t *testing.T, address string, port int) *pod {
 	}()
 	go func() {
 		for instances := range client.WatchService(t.Context(), "shop") {
-			if len(instances) < len(*p.instances.Swap(&instances)) {
-				p.losses.Add(1)
+			for _, known := range *p.instances.Swap(&instances) {
+				if !slices.ContainsFunc(instances, func(one *gossipv1.Instance) bool { return one.Port == known.Port }) {
+					p.loss.CompareAndSwap(nil, new(fmt.Sprintf("at %s, pod %d has lost %v", time.Now().Format(time.StampMilli), port, known)))
+				}
 			}
 		}
 	}()
@@ -101,12 +105,15 @@ func TestFleetBehindOneAddressSpreadsOutAndLosesNoInstanceWithItsNodes(t *testin
 
 	operator, flag := connect(t, nodes[3].Address), "flags/"
 	for i, signal := range []syscall.Signal{syscall.SIGTERM, syscall.SIGSTOP, syscall.SIGKILL} {
+		t.Logf("at %s, %s gets the signal %q", time.Now().Format(time.StampMilli), nodes[i].ID, signal)
 		must(0, nodes[i].Process.Signal(signal))
 		flag += "x"
 		put(t, operator, flag)
 		awaitAll(func(p *pod) bool { return p.lastFlag.Load() == flag && p.countAt(nodes[i]) == 0 })
-		if slices.ContainsFunc(pods, func(p *pod) bool { return p.losses.Load() > 0 }) {
-			t.Fatal("a pod has lost a healthy instance after the signal", signal)
+		for _, p := range pods {
+			if loss := p.loss.Load(); loss != nil {
+				t.Fatal(*loss)
+			}
 		}
 		balancer.setNodes(nodes[i+1:]...)
 	}
@@ -136,7 +143,7 @@ func TestStreamsAndAnswersSurviveTheConnectionAgeBehindOneAddress(t *testing.T) 
 	put(t, operator, "flags/a")
 	for must(stubWatch.Recv()).Key != "flags/a" {
 	}
-	if p.losses.Load() > 0 {
+	if p.loss.Load() != nil {
 		t.Fatal("the registration has lapsed")
 	}
 }

@@ -44,6 +44,7 @@ type link struct {
 	abandon context.CancelFunc
 
 	isAccepted    atomic.Bool // whether the node's kernel has accepted the connection
+	wasLeftUp     atomic.Bool // whether the node was serving when the link was replaced
 	state         atomic.Pointer[nodeState]
 	stateLock     sync.Mutex    // for writers
 	changed       chan struct{} // wakes the monitor
@@ -112,6 +113,12 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 
 func (l *link) isTo(t target) bool { return l.address == t.address }
 
+// hasServedUntil reports whether the node has sent a report since a time. A node that was serving when the client left
+// it counts too, because it sends no more reports.
+func (l *link) hasServedUntil(moment choice.Seconds) bool {
+	return l.wasLeftUp.Load() || l.state.Load().HeardAt >= moment
+}
+
 func (l *link) close() {
 	l.abandon()
 	if l.conn != nil {
@@ -122,6 +129,7 @@ func (l *link) close() {
 // replaceLink moves new calls, watches and registrations to another link. After a planned move, open calls finish at the
 // old node, and responders stay there while that node is healthy.
 func (c *Client) replaceLink(old, next *link, isPlanned bool) {
+	old.wasLeftUp.Store(old.state.Load().IsServing(clock()))
 	c.current.Store(next)
 	old.retire()
 	if !isPlanned {

@@ -180,13 +180,34 @@ func (h *holder) hold(ctx context.Context, l *link, request *gossipv1.DiscoveryS
 				if isAccepted = true; request.Registration.Draining {
 					h.finishDrain()
 				}
-				for other, end := range h.open.Range {
-					if other != ctx {
-						time.AfterFunc(drainPeriod, end.(context.CancelFunc))
-					}
-				}
+				h.endEarlierCalls(ctx, l)
 			}
 			onResponse()
 		}
 	}
+}
+
+// endEarlierCalls ends the other calls once the node of an accepted one has served for drainPeriod. A node that fails
+// sooner may not have replicated the instance, so the earlier calls then stay until another node has taken over.
+func (h *holder) endEarlierCalls(accepted context.Context, l *link) {
+	var earlier []context.CancelFunc
+	for other, end := range h.open.Range {
+		if other != accepted {
+			earlier = append(earlier, end.(context.CancelFunc))
+		}
+	}
+	if len(earlier) == 0 {
+		return
+	}
+	due := clock() + drainPeriod.Seconds()
+	go func() {
+		for wait := drainPeriod; sleep(accepted, wait); wait = trialPollInterval {
+			if l.hasServedUntil(due) {
+				for _, end := range earlier {
+					end()
+				}
+				return
+			}
+		}
+	}()
 }

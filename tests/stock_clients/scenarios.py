@@ -486,3 +486,44 @@ async def test_an_unanswered_registration_overlaps_with_the_next_one(commands, l
             monkeypatch.setattr(slow.running.heartbeats, "send_state", lambda: None)
             await until(lambda: ends and len(starts) > 1)
             assert ends[0] - starts[1] > OVERLAP_SECONDS - 0.1
+
+
+@pytest.mark.parametrize("language", LANGUAGES)
+async def test_a_registration_stays_at_its_old_node_while_the_new_one_hangs(commands, language, monkeypatch):
+    """The new node may not have replicated the instance, which would then vanish with the old call."""
+    hold, starts, ends = DiscoveryServicer.Hold, [], []
+    has_recovered = asyncio.Event()
+
+    async def record_calls(self, request, context):
+        starts.append(time.monotonic())
+        try:
+            async for response in hold(self, request, context):
+                yield response
+        finally:
+            ends.append(time.monotonic())
+
+    monkeypatch.setattr(DiscoveryServicer, "Hold", record_calls)
+    async with cluster(2) as nodes:
+        variables = {"GOSSIP_ADDRESS": ",".join(node.client_address for node in nodes)}
+        async with run_program(language, commands[language], variables) as program:
+            await program.call("register", "shop", "192.0.2.1", 8000)
+            await eventually(lambda: nodes[0].resolve("shop"), lambda: "the instance is not registered")
+            (instance,) = await nodes[0].resolve("shop")
+            old, new = (
+                one.running.heartbeats for one in sorted(nodes, key=lambda one: one.config.node_id != instance.node_id)
+            )
+            encode_state, send_state = new._encode_state, new.send_state  # noqa: SLF001
+
+            def encode_patient_state():  # the client then cannot notice the hang before the overlap is over
+                state = encode_state()
+                state.timeout.FromSeconds(600)
+                return state
+
+            monkeypatch.setattr(new, "_encode_state", encode_patient_state)
+            monkeypatch.setattr(new, "send_state", lambda: has_recovered.is_set() and send_state())
+            monkeypatch.setattr(old, "send_state", lambda: None)
+            await until(lambda: len(starts) > 1)
+            await asyncio.sleep(OVERLAP_SECONDS + 1.5)
+            assert not ends
+            has_recovered.set()
+            await until(lambda: ends)

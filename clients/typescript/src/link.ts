@@ -66,6 +66,7 @@ export class Link {
   #failure: GossipError | undefined;
   #rejection: GossipError | undefined;
   #isSilent = false;
+  #servedAt = -Infinity;
   #silenceTimer: NodeJS.Timeout | undefined;
   #rejectionTimer: NodeJS.Timeout | undefined;
 
@@ -119,8 +120,17 @@ export class Link {
     return this.#rejection;
   }
 
+  /**
+   * Whether the node has sent a heartbeat since a time of `performance.now`. A node that was serving when the client left
+   * it counts too, because it sends no more heartbeats.
+   */
+  hasServedUntil(time: number): boolean {
+    return this.#servedAt >= time;
+  }
+
   /** Closes the connection once its calls have ended. */
   retire(): void {
+    if (this.health > Health.Down) this.#servedAt = Infinity;
     clearTimeout(this.#silenceTimer);
     clearTimeout(this.#rejectionTimer);
     this.#retirement.abort();
@@ -228,6 +238,7 @@ export class Link {
       for await (const report of this.stream(ClusterService.method.watchNode, [{}], this.retired)) {
         if (this.retired.aborted) return;
         this.report = report;
+        this.#servedAt = performance.now();
         this.#expectHeartbeat(report.timeout ? durationMs(report.timeout) : FIRST_HEARTBEAT_TIMEOUT);
         this.#onChange();
       }

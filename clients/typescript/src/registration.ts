@@ -13,6 +13,7 @@ import { Watchdog } from "./watchdog.js";
 
 /** The milliseconds for which a new node holds an instance before the old call ends, so that all nodes learn of it. */
 const OVERLAP_PERIOD = 5_000;
+const OVERLAP_POLL_INTERVAL = 100;
 /** The milliseconds after which `register` returns in an outage, because a service should start without its registry. */
 const REGISTER_WAIT = 2_000;
 const DRAIN_WAIT = 5_000;
@@ -61,11 +62,18 @@ export async function register(
   const watchdog = new Watchdog();
   let isDrained = false;
 
-  function endCallsBefore(successor: AbortController) {
-    for (const call of open) {
-      if (call === successor) break;
-      call.abort();
-    }
+  /** A node that fails during the overlap may not have replicated the instance, so its call replaces nothing. */
+  function endCallsBefore(successor: AbortController, link: Link): NodeJS.Timeout {
+    const due = performance.now() + OVERLAP_PERIOD;
+    const timer = setInterval(() => {
+      if (performance.now() < due || !link.hasServedUntil(due)) return;
+      clearInterval(timer);
+      for (const call of open) {
+        if (call === successor) break;
+        call.abort();
+      }
+    }, OVERLAP_POLL_INTERVAL);
+    return timer;
   }
 
   /** Runs one Hold call to its end. */
@@ -75,11 +83,11 @@ export async function register(
     open.add(call);
     try {
       for await (const _ of watchdog.observe(link, DiscoveryService.method.hold, request, call.signal, onFailure)) {
-        overlap ??= setTimeout(endCallsBefore, OVERLAP_PERIOD, call);
+        overlap ??= endCallsBefore(call, link);
         onAccepted();
       }
     } finally {
-      clearTimeout(overlap); // a call that fails during the overlap replaces nothing
+      clearInterval(overlap);
       open.delete(call);
       call.abort();
     }

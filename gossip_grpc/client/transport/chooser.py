@@ -95,7 +95,10 @@ class NodeChooser:
             until = min(until, self._moves.reopen_stranded())
             self._follow_nodes()
         if self._moves.leaving:
-            until = min(until, self._moves.advance_moves(self._connect(self._targets.current)))
+            destination = self._connect(self._targets.current)
+            # Without preferences, the client follows no node's heartbeats.
+            served_at = time.monotonic() if preferences is None else destination.node.heard_at
+            until = min(until, self._moves.advance_moves(destination, served_at))
         self._pool.close_unused()
         return min(max(until - time.monotonic(), 0.0), node_choice.CHECK_INTERVAL)
 

@@ -32,7 +32,8 @@ from gossip_grpc.process.runtime.green_threads import create_queue
 OVERLAP_PERIOD = 5.0
 """Seconds for which another node holds a registration before its old call ends, as in the clients of all languages.
 
-Nothing ends the old call earlier, because its node may only be slow, and would then remove the instance.
+Nothing ends the old call earlier, because its node may only be slow, and would then remove the instance. The
+new node must report after that time, because one that has hung meanwhile may not have replicated the instance.
 """
 
 DUPLICATE_RETRY_INTERVAL = 1.0
@@ -185,8 +186,13 @@ class StreamMoves:
         move = self.leaving.get(one.connection)
         return move is not None and not (move.keeps_pinned and one.stream.is_pinned)
 
-    def advance_moves(self, destination: Connection) -> float:
-        """Cancel the streams that are ready to move, and return when to look again."""
+    def advance_moves(self, destination: Connection, served_at: float) -> float:
+        """Cancel the streams that are ready to move, and return when to look again.
+
+        Args:
+            destination: where the streams resume.
+            served_at: the last time at which that node is known to have been running.
+        """
         until = math.inf
         for connection, move in self.leaving.copy().items():
             streams = [
@@ -196,7 +202,7 @@ class StreamMoves:
                 del self.leaving[connection]
             for one in streams:
                 due = -math.inf if one.stream.on_overlap is None else self._keep_duplicate(destination, move, one)
-                if _is_ready(one, move):
+                if _is_ready(one, move, served_at):
                     one.move_away(move.cause)
                 until = min(until, max(due, time.monotonic() + MOVE_POLL_INTERVAL))
             if move.is_node_silent:
@@ -282,8 +288,8 @@ def _put_verdict(verdicts: SimpleQueue[Any], one: OpenStream, is_accepted: bool)
     verdicts.put((one, is_accepted))
 
 
-def _is_ready(one: OpenStream, move: StreamMove) -> bool:
+def _is_ready(one: OpenStream, move: StreamMove, served_at: float) -> bool:
     now = time.monotonic()
     is_busy = one.stream.is_busy is not None and one.stream.is_busy()
-    is_overlapping = one in move.duplicates and now < move.duplicates[one].overlap_ends
+    is_overlapping = one in move.duplicates and served_at < move.duplicates[one].overlap_ends
     return not is_overlapping and (now >= move.deadline or not is_busy)

@@ -51,6 +51,8 @@ final class Link {
   private final AtomicReference<Metadata> headers = new AtomicReference<>(new Metadata());
   private volatile ClusterServiceWatchNodeResponse heartbeat;
   private volatile Deadline silentAt;
+  private volatile Deadline heardAt;
+  private volatile boolean wasLeftUp;
   private volatile GossipException failure;
 
   /** Starts to connect. A node of another cluster than {@code cluster} rejects all calls, unless that is null. */
@@ -137,8 +139,16 @@ final class Link {
     return headers.get().get(CLUSTER);
   }
 
+  /** Whether the node has sent a heartbeat since a time. One that was serving when the client left it counts too, because it sends no more. */
+  boolean hasServedUntil(Deadline time) {
+    return wasLeftUp || (heardAt != null && !heardAt.isBefore(time));
+  }
+
   /** Ends the heartbeats. Writes in flight and registrations keep the connection open until they end. */
   void retire() {
+    if (health() != Health.DOWN) {
+      wasLeftUp = true;
+    }
     inUse.cancel(null);
     channel.shutdown();
   }
@@ -169,6 +179,7 @@ final class Link {
       patienceMillis = Math.min(Math.max(patienceMillis / 2, -2 * dueAt.timeRemaining(MILLISECONDS)), MAX_PATIENCE_MILLIS);
       dueAt = Times.after(Times.toDuration(response.getTimeout()));
       silentAt = dueAt.offset(patienceMillis, MILLISECONDS);
+      heardAt = Times.after(Duration.ZERO);
       heartbeat = response;
       if (response.getShouldReconnect()) {
         isExpiring = true;

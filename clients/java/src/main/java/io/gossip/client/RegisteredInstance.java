@@ -1,23 +1,26 @@
 package io.gossip.client;
 
 import static java.lang.System.Logger.Level.WARNING;
-import static java.util.concurrent.TimeUnit.SECONDS;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import io.gossip.v1.DiscoveryServiceGrpc;
 import io.gossip.v1.DiscoveryServiceHoldRequest;
 import io.gossip.v1.Registration;
 import io.grpc.Context;
+import io.grpc.Deadline;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
 import java.util.List;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
+import java.util.concurrent.atomic.AtomicBoolean;
 import java.util.stream.Stream;
 
 /** An instance that stays registered until it is closed, the client is closed, or another client deregisters it. */
 public final class RegisteredInstance extends ResumingStream {
-  private static final long OVERLAP_SECONDS = 5;
+  private static final Duration OVERLAP_PERIOD = Duration.ofSeconds(5);
+  private static final long OVERLAP_POLL_MILLIS = 100;
   private static final int MAX_EARLIER_CALLS = 16;
   private static final Duration DRAIN_WAIT = Duration.ofSeconds(5);
   private static final Duration ACCEPT_WAIT = Duration.ofSeconds(2);
@@ -94,10 +97,11 @@ public final class RegisteredInstance extends ResumingStream {
       request = request.toBuilder().setRegistration(request.getRegistration().toBuilder().setDraining(true)).build();
     }
     var call = newCallContext();
+    var isAccepted = new AtomicBoolean();
     try {
       boolean isDeregistered = follow(link, call, DiscoveryServiceGrpc.getHoldMethod(), request, response -> {
-        while (!earlierCalls.isEmpty()) {
-          CompletableFuture.delayedExecutor(OVERLAP_SECONDS, SECONDS, Runnable::run).execute(earlierCalls.remove()::close);
+        if (!isAccepted.getAndSet(true) && !earlierCalls.isEmpty()) {
+          endAfterOverlap(List.copyOf(earlierCalls), call, link, Times.after(OVERLAP_PERIOD));
         }
         isDrained = request.getRegistration().getDraining();
         markReady();
@@ -110,9 +114,21 @@ public final class RegisteredInstance extends ResumingStream {
       call.close();
       throw error;
     }
+    earlierCalls.removeIf(Context::isCancelled);
     earlierCalls.add(call);
     if (earlierCalls.size() > MAX_EARLIER_CALLS) {
       earlierCalls.remove().close();
+    }
+  }
+
+  /** A node that fails during the overlap may not have replicated the instance, so its call replaces nothing. */
+  private static void endAfterOverlap(List<Context.CancellableContext> calls, Context successor, Link link, Deadline due) {
+    if (successor.isCancelled()) {
+      return;
+    } else if (due.isExpired() && link.hasServedUntil(due)) {
+      calls.forEach(Context.CancellableContext::close);
+    } else {
+      CompletableFuture.delayedExecutor(OVERLAP_POLL_MILLIS, MILLISECONDS, Runnable::run).execute(() -> endAfterOverlap(calls, successor, link, due));
     }
   }
 }
