@@ -125,11 +125,22 @@ export async function* stream<I extends DescMessage, O extends DescMessage>(
   const deadline = findDeadline(connection, options);
   const hasDeadline = options.timeout !== undefined || method.methodKind === "client_streaming";
   const scope = createScope(options.signal, connection.closed);
+  let batches = 0;
+  async function* countBatches() {
+    for await (const request of requests) {
+      batches++;
+      yield request;
+    }
+  }
   try {
     if (method.methodKind === "server_streaming") connection.admitStream(scope.signal);
     const link = await awaitLink(connection, scope.signal, deadline);
-    yield* link.stream(method, requests, scope.signal, hasDeadline ? deadline : Infinity);
+    const sent = method.methodKind === "client_streaming" ? countBatches() : requests;
+    yield* link.stream(method, sent, scope.signal, hasDeadline ? deadline : Infinity);
   } catch (error) {
+    // If gRPC or this library refuses a batch, nothing counts the earlier ones that the node has written.
+    if (batches > 1 && error instanceof GossipError && !error.reason)
+      Object.assign(error, { mayHaveTakenEffect: true });
     throwIfAborted(options.signal, error instanceof GossipError && error.mayHaveTakenEffect);
     throw error;
   } finally {

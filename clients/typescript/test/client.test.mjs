@@ -122,6 +122,9 @@ test("stubs make unary calls, uploads and streams", async () => {
   const error = await kv.apply({ conditions, deletes: ["stub/a"] }).catch((error) => error);
   assert.deepEqual([error.reason, error.metadata.key, error.mayHaveTakenEffect], ["CONDITION_FAILED", "stub/a", false]);
   await assert.rejects(kv.putMany([batches[0], { entries: [{ key: "", value }] }]), { mayHaveTakenEffect: true });
+  const unknownField = { entries: [{ key: "stub/c", value, ttlMs: 1 }] };
+  await assert.rejects(kv.putMany([batches[0], unknownField]), { mayHaveTakenEffect: true });
+  await assert.rejects(kv.putMany([unknownField]), { mayHaveTakenEffect: false });
 });
 
 test("a call that acts on one node needs one address", async (t) => {

@@ -229,7 +229,7 @@ public class Contract {
       call.halfClose();
       call.read();
     } catch (StatusException error) {
-      if (!shouldFail || !"1".equals(GossipException.from(error).metadata().get("written"))) {
+      if (!shouldFail || !GossipException.from(error).mayHaveTakenEffect()) {
         throw GossipException.from(error);
       }
     }

@@ -108,6 +108,9 @@ public final class GossipException extends StatusRuntimeException {
 
   /** Whether a write that was sent may have been applied in spite of this error. */
   boolean leavesDoubt() {
+    if (!metadata().getOrDefault("written", "0").equals("0")) { // the earlier batches of PutMany
+      return true;
+    }
     return reason().isEmpty() ? !isPermanent() && !isUnstarted() : Set.of("OUTCOME_UNKNOWN", "NOT_ON_DISK", "INTERNAL").contains(reason());
   }
 
