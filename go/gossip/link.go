@@ -113,10 +113,11 @@ func (l *link) dial(ctx context.Context, _ string) (net.Conn, error) {
 
 func (l *link) isTo(t target) bool { return l.address == t.address }
 
-// hasServedUntil reports whether the node has sent a report since a time. A node that was serving when the client left
-// it counts too, because it sends no more reports.
+// hasServedUntil reports whether the node has sent a report since a time, and is not partitioned. A node that was in
+// that state when the client left it counts too, because it sends no more reports.
 func (l *link) hasServedUntil(moment choice.Seconds) bool {
-	return l.wasLeftUp.Load() || l.state.Load().HeardAt >= moment
+	state := l.state.Load()
+	return l.wasLeftUp.Load() || state.HeardAt >= moment && state.PartitionedAt == choice.Never
 }
 
 func (l *link) close() {
@@ -129,7 +130,8 @@ func (l *link) close() {
 // replaceLink moves new calls, watches and registrations to another link. After a planned move, open calls finish at the
 // old node, and responders stay there while that node is healthy.
 func (c *Client) replaceLink(old, next *link, isPlanned bool) {
-	old.wasLeftUp.Store(old.state.Load().IsServing(clock()))
+	state := old.state.Load()
+	old.wasLeftUp.Store(state.IsServing(clock()) && state.PartitionedAt == choice.Never)
 	c.current.Store(next)
 	old.retire()
 	if !isPlanned {

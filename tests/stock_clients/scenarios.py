@@ -17,6 +17,7 @@ from collections import Counter
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.gen.gossip.v1.common_pb2 import SYNC_STATUS_ISOLATED
 from gossip_grpc.node.server.servicers.discovery import DiscoveryServicer
 from tests.stock_clients.contract_programs import LANGUAGES, run_program
 from tests.stock_clients.nginx import run_nginx
@@ -488,8 +489,11 @@ async def test_an_unanswered_registration_overlaps_with_the_next_one(commands, l
             assert ends[0] - starts[1] > OVERLAP_SECONDS - 0.1
 
 
+@pytest.mark.parametrize("fault", ["hung", "isolated"])
 @pytest.mark.parametrize("language", LANGUAGES)
-async def test_a_registration_stays_at_its_old_node_while_the_new_one_hangs(commands, language, monkeypatch):
+async def test_a_registration_stays_at_its_old_node_while_the_new_one_has_a_fault(
+    commands, language, fault, monkeypatch
+):
     """The new node may not have replicated the instance, which would then vanish with the old call."""
     hold, starts, ends = DiscoveryServicer.Hold, [], []
     has_recovered = asyncio.Event()
@@ -501,6 +505,9 @@ async def test_a_registration_stays_at_its_old_node_while_the_new_one_hangs(comm
                 yield response
         finally:
             ends.append(time.monotonic())
+
+    async def stay_silent(*_, **__):
+        yield await asyncio.Future()
 
     monkeypatch.setattr(DiscoveryServicer, "Hold", record_calls)
     async with cluster(2) as nodes:
@@ -517,11 +524,14 @@ async def test_a_registration_stays_at_its_old_node_while_the_new_one_hangs(comm
             def encode_patient_state():  # the client then cannot notice the hang before the overlap is over
                 state = encode_state()
                 state.timeout.FromSeconds(600)
+                if fault == "isolated" and len(starts) > 1 and not has_recovered.is_set():
+                    state.sync_status = SYNC_STATUS_ISOLATED
                 return state
 
             monkeypatch.setattr(new, "_encode_state", encode_patient_state)
-            monkeypatch.setattr(new, "send_state", lambda: has_recovered.is_set() and send_state())
+            monkeypatch.setattr(new, "send_state", lambda: (fault != "hung" or has_recovered.is_set()) and send_state())
             monkeypatch.setattr(old, "send_state", lambda: None)
+            monkeypatch.setattr(old, "watch_node", stay_silent)  # or the client would return
             await until(lambda: len(starts) > 1)
             await asyncio.sleep(OVERLAP_SECONDS + 1.5)
             assert not ends

@@ -99,6 +99,10 @@ export class Link {
     return this.health > Health.Down && this.report?.syncStatus === SyncStatus.IN_SYNC;
   }
 
+  get #isConnected(): boolean {
+    return this.report !== undefined && CONNECTED_STATES.includes(this.report.syncStatus);
+  }
+
   get health(): Health {
     if (this.#failure || this.#isSilent || !this.report?.isReady) return Health.Down;
     return this.problem ? Health.Degraded : Health.Healthy;
@@ -115,14 +119,14 @@ export class Link {
     if (this.#failure) return this.#failure;
     if (this.#isSilent || !this.report) return describe("the node does not respond");
     if (!this.report.isReady) return describe("the node is starting or stopping");
-    if (!CONNECTED_STATES.includes(this.report.syncStatus)) return describe("the node is partitioned from its cluster");
+    if (!this.#isConnected) return describe("the node is partitioned from its cluster");
     if (this.report.diskProblem) return describe("the node cannot write to its disk");
     return this.#rejection;
   }
 
   /**
-   * Whether the node has sent a heartbeat since a time of `performance.now`. A node that was serving when the client left
-   * it counts too, because it sends no more heartbeats.
+   * Whether the node has sent a heartbeat since a time of `performance.now`, and was not partitioned. A node that was
+   * in that state when the client left it counts too, because it sends no more heartbeats.
    */
   hasServedUntil(time: number): boolean {
     return this.#servedAt >= time;
@@ -130,7 +134,7 @@ export class Link {
 
   /** Closes the connection once its calls have ended. */
   retire(): void {
-    if (this.health > Health.Down) this.#servedAt = Infinity;
+    if (this.health > Health.Down && this.#isConnected) this.#servedAt = Infinity;
     clearTimeout(this.#silenceTimer);
     clearTimeout(this.#rejectionTimer);
     this.#retirement.abort();
@@ -238,7 +242,7 @@ export class Link {
       for await (const report of this.stream(ClusterService.method.watchNode, [{}], this.retired)) {
         if (this.retired.aborted) return;
         this.report = report;
-        this.#servedAt = performance.now();
+        if (this.#isConnected) this.#servedAt = performance.now();
         this.#expectHeartbeat(report.timeout ? durationMs(report.timeout) : FIRST_HEARTBEAT_TIMEOUT);
         this.#onChange();
       }

@@ -96,8 +96,9 @@ class NodeChooser:
             self._follow_nodes()
         if self._moves.leaving:
             destination = self._connect(self._targets.current)
-            # Without preferences, the client follows no node's heartbeats.
-            served_at = time.monotonic() if preferences is None else destination.node.heard_at
+            served_at = destination.node.heard_at if destination.node.partitioned_at == math.inf else -math.inf
+            if preferences is None:  # the client follows no node's heartbeats
+                served_at = time.monotonic()
             until = min(until, self._moves.advance_moves(destination, served_at))
         self._pool.close_unused()
         return min(max(until - time.monotonic(), 0.0), node_choice.CHECK_INTERVAL)

@@ -33,7 +33,7 @@ OVERLAP_PERIOD = 5.0
 """Seconds for which another node holds a registration before its old call ends, as in the clients of all languages.
 
 Nothing ends the old call earlier, because its node may only be slow, and would then remove the instance. The
-new node must report after that time, because one that has hung meanwhile may not have replicated the instance.
+new node must report after that time, because one that is hung or partitioned may not have replicated the instance.
 """
 
 DUPLICATE_RETRY_INTERVAL = 1.0
@@ -47,6 +47,9 @@ TRIAL_TIMEOUT, MAX_TRIAL_WATCHES = 5.0, 8
 
 MOVE_POLL_INTERVAL = 0.05
 """Seconds between checks whether a stream is still busy."""
+
+REPORT_POLL_INTERVAL = 0.2
+"""Seconds between checks for the report that ends an overlap. A routine heartbeat does not wake the monitor."""
 
 RENEWAL_RETRY_INTERVAL = 2.0
 """Seconds after which new credentials are tried again. A node may reload its files later than the client."""
@@ -191,7 +194,7 @@ class StreamMoves:
 
         Args:
             destination: where the streams resume.
-            served_at: the last time at which that node is known to have been running.
+            served_at: the last time at which that node is known to have been running, and connected to its cluster.
         """
         until = math.inf
         for connection, move in self.leaving.copy().items():
@@ -202,6 +205,8 @@ class StreamMoves:
                 del self.leaving[connection]
             for one in streams:
                 due = -math.inf if one.stream.on_overlap is None else self._keep_duplicate(destination, move, one)
+                if served_at < due <= time.monotonic():
+                    due = time.monotonic() + REPORT_POLL_INTERVAL
                 if _is_ready(one, move, served_at):
                     one.move_away(move.cause)
                 until = min(until, max(due, time.monotonic() + MOVE_POLL_INTERVAL))

@@ -51,7 +51,7 @@ final class Link {
   private final AtomicReference<Metadata> headers = new AtomicReference<>(new Metadata());
   private volatile ClusterServiceWatchNodeResponse heartbeat;
   private volatile Deadline silentAt;
-  private volatile Deadline heardAt;
+  private volatile Deadline servedAt;
   private volatile boolean wasLeftUp;
   private volatile GossipException failure;
 
@@ -108,10 +108,11 @@ final class Link {
     if (last == null || failure != null || silentAt.isExpired() || !last.getIsReady()) {
       return Health.DOWN;
     }
-    return switch (last.getSyncStatus()) {
-      case SYNC_STATUS_IN_SYNC, SYNC_STATUS_CATCHING_UP -> last.getDiskProblem().isEmpty() ? Health.GOOD : Health.DEGRADED;
-      default -> Health.DEGRADED;
-    };
+    return isConnected(last) && last.getDiskProblem().isEmpty() ? Health.GOOD : Health.DEGRADED;
+  }
+
+  private static boolean isConnected(ClusterServiceWatchNodeResponse report) {
+    return report.getSyncStatus() == SyncStatus.SYNC_STATUS_IN_SYNC || report.getSyncStatus() == SyncStatus.SYNC_STATUS_CATCHING_UP;
   }
 
   boolean isInSync() {
@@ -139,14 +140,17 @@ final class Link {
     return headers.get().get(CLUSTER);
   }
 
-  /** Whether the node has sent a heartbeat since a time. One that was serving when the client left it counts too, because it sends no more. */
+  /**
+   * Whether the node has sent a heartbeat since a time, and was not partitioned. A node that was in that state when the client left it
+   * counts too, because it sends no more heartbeats.
+   */
   boolean hasServedUntil(Deadline time) {
-    return wasLeftUp || (heardAt != null && !heardAt.isBefore(time));
+    return wasLeftUp || (servedAt != null && !servedAt.isBefore(time));
   }
 
   /** Ends the heartbeats. Writes in flight and registrations keep the connection open until they end. */
   void retire() {
-    if (health() != Health.DOWN) {
+    if (health() != Health.DOWN && isConnected(heartbeat)) {
       wasLeftUp = true;
     }
     inUse.cancel(null);
@@ -179,7 +183,9 @@ final class Link {
       patienceMillis = Math.min(Math.max(patienceMillis / 2, -2 * dueAt.timeRemaining(MILLISECONDS)), MAX_PATIENCE_MILLIS);
       dueAt = Times.after(Times.toDuration(response.getTimeout()));
       silentAt = dueAt.offset(patienceMillis, MILLISECONDS);
-      heardAt = Times.after(Duration.ZERO);
+      if (isConnected(response)) {
+        servedAt = Times.after(Duration.ZERO);
+      }
       heartbeat = response;
       if (response.getShouldReconnect()) {
         isExpiring = true;
