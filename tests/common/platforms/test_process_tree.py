@@ -10,12 +10,13 @@ from tests.support.processes import DEADLINE
 pytestmark = pytest.mark.real
 
 WRAPPER = """
-import sys
-from gossip_grpc.common.platforms import guarded_command
-guarded_command._SHELL = "/no/shell"
-command = guarded_command.GuardedCommand([sys.executable, "-uc", sys.argv[1]])
+import sys, time
+from gossip_grpc.common.platforms import process_tree
+process_tree._SHELL = "/no/shell"
+command = process_tree.ProcessTree([sys.executable, "-uc", sys.argv[1]])
 while True:
-    command.wait(1)
+    command.scan_if_due()
+    time.sleep(0.1)
 """
 
 

@@ -1,4 +1,4 @@
-"""A command that this process can stop at any time, with all that it has started, and that cannot outlive it."""
+"""The processes of a command: how to find and signal them, and a guard that keeps them from outliving this one."""
 
 from __future__ import annotations
 
@@ -36,10 +36,10 @@ SCAN_INTERVAL = 1.0
 """Seconds between two searches for the groups that the command's processes have begun, as `timeout` does."""
 
 
-class GuardedCommand:
+class ProcessTree:
     """A running command in its own process group. On Windows it has no guard, and outlives a killed parent.
 
-    It takes over this process's signals, and ignores Ctrl-Z, because a suspended process could not stop the command.
+    This process then ignores Ctrl-Z, because it could not stop the command while it is suspended.
     `mark` is an entry of the environment that only the command's processes have. On Linux it identifies their orphans.
     """
 
@@ -47,15 +47,11 @@ class GuardedCommand:
         self._mark = mark.encode()
         self._terminal: int | None = None
         self._needs_terminal = False
-        self._received: list[int] = []
         self._groups: set[int] = set()
         self._detached: set[int] = set()  # the groups in other sessions that belong to the work
         self._condemned: set[int] = set()  # those of them that must end although their parents may exit first
         self._started_at = self._next_scan = time.monotonic()
         self._background: list[int] = []  # the processes that have outlived the command
-        self._is_interrupted = False
-        for number in (signal.SIGINT, signal.SIGTERM):
-            signal.signal(number, lambda number, _: self._received.append(number))
         if sys.platform == "win32":
             self.process = self._guard = children.start_in_group(command)
         else:
@@ -73,44 +69,18 @@ class GuardedCommand:
                 self._terminal = os.open("/dev/tty", os.O_RDWR)
         self._find_groups()
 
-    def poll(self) -> int | None:
-        """Return the exit code once the work is over.
-
-        A command can succeed while its background processes are still writing, as with `tee >(gzip)`. Killing those
-        would lose their output, so they count as its work unless it has failed or was asked to stop.
-        """
-        if (code := self.process.poll()) != 0 or self._is_interrupted:
-            return code
+    def has_background(self) -> bool:
+        """Whether processes of the command's groups have outlived it."""
         if not any(map(self._is_in_groups, self._background)):
             self._find_groups()
-        if not self._background:
-            return 0
-        return -self._received[0] if self._received else None
+        return bool(self._background)
 
-    def wait(self, seconds: float) -> None:
-        """Wait briefly for the command's exit. Call this in a loop, so that it gets signals and the terminal."""
-        if self.process.poll() is None:
-            self._wait_for_process(seconds)
-        else:
-            self._take_terminal_back()
-            time.sleep(seconds)
+    def scan_if_due(self) -> None:
+        """Look for new groups from time to time."""
         if time.monotonic() >= self._next_scan:
             self._find_groups()
 
-    def _wait_for_process(self, seconds: float) -> None:
-        with suppress(subprocess.TimeoutExpired):
-            self.process.wait(seconds)
-        while self._received:
-            self._is_interrupted = True
-            self._condemn_detached()
-            if self._received.pop(0) == signal.SIGINT:
-                self._signal_all(signal.SIGINT)  # as a terminal does
-            else:
-                children.forward_signal(self.process, signal.SIGTERM)
-        with suppress(OSError):  # the terminal has hung up, or the guard was killed
-            self._share_terminal()
-
-    def _share_terminal(self) -> None:
+    def share_terminal(self) -> None:
         """Hand the terminal over once the group has been stopped for using it. Until then, a pager may need it."""
         if sys.platform != "win32" and self._terminal is not None:
             guard, status = os.waitpid(self._guard.pid, os.WUNTRACED | os.WNOHANG)
@@ -120,7 +90,8 @@ class GuardedCommand:
                 os.tcsetpgrp(self._terminal, self._guard.pid)
                 os.killpg(self._guard.pid, signal.SIGCONT)
 
-    def _take_terminal_back(self) -> None:
+    def take_terminal_back(self) -> None:
+        """Make this process the foreground job again, if the command is that now."""
         if sys.platform != "win32" and self._terminal is not None:
             with suppress(OSError):
                 if os.tcgetpgrp(self._terminal) in (self._guard.pid, self.process.pid, *self._groups):
@@ -131,22 +102,23 @@ class GuardedCommand:
         if sys.platform == "win32":
             children.request_stop(self.process)
         else:
-            self._condemn_detached()
-            self._signal_all(signal.SIGTERM)
+            self.condemn_detached()
+            self.signal_all(signal.SIGTERM)
 
     def close(self) -> None:
         """Kill the command and whatever it has left running, and take the terminal back."""
         if sys.platform == "win32":
             children.kill_group(self.process)
         else:
-            self._signal_all(signal.SIGKILL)
-            self._take_terminal_back()
+            self.signal_all(signal.SIGKILL)
+            self.take_terminal_back()
             if self._terminal is not None:
                 os.close(self._terminal)
         self.process.wait()
         self._guard.communicate()
 
-    def _signal_all(self, number: int) -> None:
+    def signal_all(self, number: int) -> None:
+        """Send a signal to all groups of the command."""
         if sys.platform == "win32":
             children.forward_signal(self.process, number)
             return
@@ -156,7 +128,8 @@ class GuardedCommand:
             with suppress(ProcessLookupError, PermissionError):
                 os.killpg(group, number)
 
-    def _condemn_detached(self) -> None:
+    def condemn_detached(self) -> None:
+        """Keep counting the present groups in other sessions as work, even if their parents exit first."""
         self._find_groups()
         self._condemned = self._detached
 
