@@ -7,7 +7,7 @@ import logging
 import sys
 import time
 
-from gossip_grpc import Client, GossipError, LockHeldError
+from gossip_grpc import Client, GossipError, LockHeldError, LockLostError
 
 log = logging.getLogger(__name__)
 
@@ -18,8 +18,13 @@ def main(interval: float) -> None:
             try:
                 with client.lock("cleanup", ttl=5, wait=interval) as hold:
                     while not hold.wait_lost(interval):
-                        print("running the cleanup", flush=True)
-                        client.kv.apply(hold=hold, put={"cleanup/last-run": time.ctime()})
+                        try:
+                            print("running the cleanup", flush=True)
+                            client.kv.apply(hold=hold, put={"cleanup/last-run": time.ctime()})
+                        except LockLostError:
+                            raise
+                        except GossipError as error:  # the hold outlives the failure of a node
+                            log.warning("the cleanup has failed: %s", error)
             except LockHeldError:
                 print("standing by", flush=True)
             except GossipError as error:

@@ -18,6 +18,8 @@ from typing import Any
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.node.server.servicers.data import KeyValueServicer
 from tests.support.nodes import cluster, config
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
@@ -160,6 +162,20 @@ async def test_a_standby_takes_over_the_job_of_a_killed_worker(nodes: list[Node]
     assert {(await second.wait_for_line(".+"))[0] for _ in range(3)} == {"standing by"}
     first.process.kill()
     await second.wait_for_line("running the cleanup")
+
+
+async def test_a_leader_keeps_its_lock_when_a_write_fails(start: Start, monkeypatch: pytest.MonkeyPatch) -> None:
+    async def fail(*_: object) -> None:
+        raise LocalError("the deciding member has not responded", reason=Reason.OUTCOME_UNKNOWN)
+
+    monkeypatch.setattr(KeyValueServicer, "Apply", fail)
+    async with cluster(1, has_voters=True) as (node,):
+        leader = await start(node, "singleton_job.py", "0.05")
+        await leader.wait_for_line("running the cleanup")
+        hold = await node.get_lock("cleanup")
+        for _ in range(3):
+            assert "standing by" not in (await leader.wait_for_line(".*(has not responded|standing by)"))[0]
+        assert await node.get_lock("cleanup") == hold
 
 
 async def test_fastapi_workers_share_a_counter_and_follow_a_setting(nodes: list[Node], start: Start) -> None:
