@@ -15,6 +15,7 @@ import click
 
 from gossip_grpc.cli.base import EXIT_USAGE, fail, warn
 from gossip_grpc.cli.termination import on_termination
+from gossip_grpc.common.platforms.environment import received_environment
 
 _ACCESS_FILE = "access.toml"
 
@@ -123,7 +124,7 @@ class KubernetesRelease:
         """Make the kubelet update the pods' files at once, and return whether there is any such pod."""
         mark = hashlib.sha256(access_text.encode()).hexdigest()[:8]
         command = ["annotate", "pods", f"--selector={self._selector}", "--overwrite", f"gossip-grpc/access-file={mark}"]
-        done = subprocess.run([*self._kubectl, *command], capture_output=True, check=False)
+        done = subprocess.run([*self._kubectl, *command], capture_output=True, check=False, env=received_environment())
         if done.returncode:
             warn("the nodes' pods cannot be annotated, so they may take two minutes to get the change")
         return b" annotated" in done.stdout
@@ -156,7 +157,12 @@ class KubernetesRelease:
     def _run_kubectl(self, *arguments: str, text: str = "") -> str:
         try:
             done = subprocess.run(
-                [*self._kubectl, *arguments], input=text, capture_output=True, encoding="utf-8", check=False
+                [*self._kubectl, *arguments],
+                input=text,
+                capture_output=True,
+                encoding="utf-8",
+                check=False,
+                env=received_environment(),
             )
         except OSError as error:
             fail(f"--kubernetes needs kubectl on PATH: {error.strerror}", code=EXIT_USAGE)

@@ -5,6 +5,7 @@ import json
 import os
 import select
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
@@ -229,3 +230,81 @@ def test_ctrl_z_suspends_nothing_and_ctrl_c_stops_a_whole_script(nodes, terminal
     terminal.type("\x03")
     terminal.expect("code-5")
     assert nodes[0].get_lock("job") is None
+
+
+def test_a_loser_can_skip_the_job_quietly_but_not_in_an_outage(nodes):
+    job = "lock", "job", "--skip-if-held", "--", "echo", "ran"
+    with nodes[0].lock("job"):
+        assert run(nodes[0], *job) == (0, "", "")
+    assert run(nodes[0], *job) == (0, "ran\n", "")
+    with testing.partition(nodes[:1], nodes[1:]):
+        code, output, errors = run(nodes[0], *job)
+    assert (code != 0, output, "Error" in errors) == (True, "", True)
+
+
+@pytest.mark.parametrize("number", [signal.SIGHUP, signal.SIGUSR1, signal.SIGQUIT], ids=lambda number: number.name)
+def test_a_reload_signal_reaches_the_command_and_ends_nothing(nodes, number):
+    script = f"import signal, time; signal.signal({number}, lambda *_: print('reloaded')); print('up'); time.sleep(60)"
+    before = signal.signal(number, lambda *_: None)  # a background job ignores SIGQUIT, and passes that on
+    with start(nodes[0], "lock", "job", "--", sys.executable, "-uc", script) as process:
+        signal.signal(number, before)
+        assert process.stdout.readline() == "up\n"
+        process.send_signal(number)
+        assert (process.stdout.readline(), nodes[0].get_lock("job") is None) == ("reloaded\n", False)
+        process.terminate()
+    assert (process.returncode, nodes[0].get_lock("job")) == (128 + signal.SIGTERM, None)
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="reads /proc")
+def test_the_guard_is_not_called_python_and_survives_signals_for_the_whole_group(nodes):
+    script = "trap '' USR1 TERM; kill -USR1 0; kill 0; cat /proc/$(cut -d' ' -f5 /proc/$$/stat)/comm; sleep 10; echo on"
+    with start(nodes[0], "lock", "job", "--", "sh", "-c", script) as process:
+        assert process.stdout.readline() == "lock-guard\n"
+        process.kill()
+        assert process.communicate(timeout=DEADLINE)[0] == ""
+
+
+@pytest.mark.parametrize("locale", [{}, {"LC_CTYPE": "C"}, {"LC_CTYPE": "C.UTF-8"}], ids=str)
+@pytest.mark.parametrize("wrapper", ["lock job --", "service register web 80 --", "template"])
+def test_a_child_gets_the_environment_as_it_was_received(nodes, tmp_path, wrapper, locale):
+    given = {"PATH": os.defpath, "GOSSIP_ADDRESS": f'"{nodes[0].client_address}"', **locale}
+    (tmp_path / "in").write_text("text")
+    words = ["template", "in", "out", "--once", "--exec"] if wrapper == "template" else wrapper.split()
+    command = [sys.executable, "-m", "gossip_grpc", *words, "env"]
+    done = subprocess.run(command, env=given, cwd=tmp_path, capture_output=True, timeout=DEADLINE, check=True)
+    lines = done.stdout.decode().splitlines()
+    assert dict(line.split("=", 1) for line in lines if "=" in line and "GOSSIP_LOCK_" not in line) == given
+
+
+def start_like_sudo(node, script):
+    """Run a script as another user, under a `lock` that may not signal other users' processes."""
+    lock = [sys.executable, "-m", "gossip_grpc", "--address", node.client_address, "lock", "job", "--ttl", "4s"]
+    script = script.replace("SUDO", "setpriv --reuid=65534 --regid=65534 --clear-groups")
+    command = ["setpriv", "--bounding-set=-kill", "--inh-caps=-kill", *lock, "--", "sh", "-c", script]
+    pipe = subprocess.PIPE
+    return subprocess.Popen(command, stdin=pipe, stdout=pipe, stderr=pipe, text=True)
+
+
+needs_setpriv = pytest.mark.skipif(not shutil.which("setpriv") or os.geteuid() != 0, reason="needs root and setpriv")
+
+
+@needs_setpriv
+@pytest.mark.parametrize("script", ["exec SUDO cat", "SUDO cat; true"], ids=["the command", "its child"])
+def test_a_command_of_another_user_is_reported_at_once_and_never_called_stopped(nodes, script):
+    with start_like_sudo(nodes[0], script) as process:
+        assert "sudo gossip-grpc lock" in process.stderr.readline()
+        with testing.partition(nodes[:1], nodes[1:]):
+            assert process.wait(DEADLINE) == 8
+        output, errors = process.communicate("alive\n", timeout=DEADLINE)
+    assert (output, "still runs" in errors, "was stopped" in errors) == ("alive\n", True, False)
+
+
+@needs_setpriv
+def test_the_lock_is_kept_for_a_process_that_survives_the_stop_of_its_command(nodes):
+    with start_like_sudo(nodes[0], "SUDO cat; true") as process:
+        assert "another user" in process.stderr.readline()
+        process.terminate()
+        assert "stays held" in process.stderr.readline()
+        assert nodes[0].get_lock("job") is not None
+        process.communicate(timeout=DEADLINE)
+    assert (process.returncode, nodes[0].get_lock("job")) == (128 + signal.SIGTERM, None)

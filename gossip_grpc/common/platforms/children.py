@@ -15,6 +15,7 @@ from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import Any
 
+from gossip_grpc.common.platforms.environment import received_environment
 from gossip_grpc.common.platforms.signals import variables_for
 
 DEFAULT_EDITOR = "notepad" if sys.platform == "win32" else "vi"
@@ -54,11 +55,13 @@ def run_interactive(line: str) -> int:
         for number in numbers:
             if threading.current_thread() is threading.main_thread() and signal.getsignal(number) is not signal.SIG_IGN:
                 stack.callback(signal.signal, number, signal.signal(number, lambda *_: None))
-        return subprocess.run(line, shell=True, check=False).returncode  # noqa: S602  the user's own command
+        return subprocess.run(line, shell=True, check=False, env=received_environment()).returncode  # noqa: S602  the user's own command
 
 
 def start_in_group(arguments: Sequence[str], **options: Any) -> subprocess.Popen[bytes]:
     """Start a command in a new process group, which Ctrl-C does not reach. The options are those of `Popen`."""
+    if options.get("env") is None:
+        options["env"] = received_environment()
     if sys.platform == "win32":
         arguments = [shutil.which(arguments[0]) or arguments[0], *arguments[1:]]  # finds npm.cmd for npm
         return subprocess.Popen(arguments, creationflags=subprocess.CREATE_NEW_PROCESS_GROUP, **options)
@@ -72,7 +75,7 @@ def start_wrapped(command: Sequence[str]) -> subprocess.Popen[bytes]:
     if (names := variables_for(os.getpid())) and shutil.which(command[0]) and shutil.which("/bin/sh"):
         # These variables must hold the command's PID, which only the child knows before exec.
         command = ("/bin/sh", "-c", f'{" ".join(f"{name}=$$" for name in names)} exec "$@"', "sh", *command)
-    return subprocess.Popen(command, process_group=0, close_fds=False)
+    return subprocess.Popen(command, process_group=0, close_fds=False, env=received_environment())
 
 
 def start_reaper(group: int) -> subprocess.Popen[bytes] | None:

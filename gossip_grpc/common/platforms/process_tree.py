@@ -8,29 +8,37 @@ import subprocess
 import sys
 import time
 from collections import defaultdict
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from pathlib import Path
 
-from gossip_grpc.common import paths
 from gossip_grpc.common.platforms import children
+from gossip_grpc.common.platforms.environment import received_environment
 
-_SHELL = "/bin/sh"
-_GUARD = "trap '' HUP INT QUIT TERM; while read line; do groups=$line; done; kill -KILL $groups 0"
-"""Leads the command's group. When its input ends, it kills that group, and those in the last line."""
-
-_PYTHON_GUARD = """
-import contextlib, os, signal, sys
-for number in (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM):
-    signal.signal(number, signal.SIG_IGN)
+_GUARD = """
+import os, signal, sys
+for name in "HUP", "INT", "QUIT", "TERM", "USR1", "USR2":
+    signal.signal(signal.Signals["SIG" + name], signal.SIG_IGN)
+try:
+    with open("/proc/self/comm", "w") as title:
+        title.write("lock-guard")
+except OSError:
+    pass
+os.close(1)
 line = ""
 for line in sys.stdin:
     pass
 for group in (*line.split(), 0):
-    with contextlib.suppress(OSError):
+    try:
         os.kill(int(group), signal.SIGKILL)
+    except OSError:
+        pass
 """
-"""The same for an image without a shell, such as ours. Elsewhere the shell is safer: it survives `pkill python`."""
+"""Leads the command's group. When its input ends, it kills that group, and those in the last line.
+
+It needs no shell, which our image lacks. It takes another name so that it survives `pkill python`, and closes its
+output once it is ready.
+"""
 
 SCAN_INTERVAL = 1.0
 """Seconds between two searches for the groups that the command's processes have begun, as `timeout` does."""
@@ -40,11 +48,15 @@ class ProcessTree:
     """A running command in its own process group. On Windows it has no guard, and outlives a killed parent.
 
     This process then ignores Ctrl-Z, because it could not stop the command while it is suspended.
-    `mark` is an entry of the environment that only the command's processes have. On Linux it identifies their orphans.
+    The command gets `variables`, whose values must be unique to it. On Linux they identify its orphans.
+
+    Attributes:
+        protected: the command's processes that this one may not signal, as under sudo, at the last scan.
     """
 
-    def __init__(self, command: Sequence[str], mark: str = "") -> None:
-        self._mark = mark.encode()
+    def __init__(self, command: Sequence[str], variables: Mapping[str, str]) -> None:
+        self.protected: list[int] = []
+        self._marks = {os.fsencode(f"{name}={value}") for name, value in variables.items()}
         self._terminal: int | None = None
         self._needs_terminal = False
         self._groups: set[int] = set()
@@ -52,14 +64,16 @@ class ProcessTree:
         self._condemned: set[int] = set()  # those of them that must end although their parents may exit first
         self._started_at = self._next_scan = time.monotonic()
         self._background: list[int] = []  # the processes that have outlived the command
+        environment = {**received_environment(), **variables}
         if sys.platform == "win32":
-            self.process = self._guard = children.start_in_group(command)
+            self.process = self._guard = children.start_in_group(command, env=environment)
         else:
             signal.signal(signal.SIGTSTP, lambda *_: None)
-            guard = (_SHELL, "-c", _GUARD) if paths.exists(Path(_SHELL)) else (sys.executable, "-ISc", _PYTHON_GUARD)
-            self._guard = subprocess.Popen(guard, stdin=subprocess.PIPE, bufsize=0, process_group=0)
+            self._guard = _start_guard()
             try:
-                self.process = subprocess.Popen(command, process_group=self._guard.pid, close_fds=False)
+                self.process = subprocess.Popen(
+                    command, process_group=self._guard.pid, close_fds=False, env=environment
+                )
             except OSError:
                 self._guard.communicate()
                 raise
@@ -67,18 +81,18 @@ class ProcessTree:
                 signal.signal(number, signal.SIG_IGN)
             with suppress(OSError):
                 self._terminal = os.open("/dev/tty", os.O_RDWR)
-        self._find_groups()
+        self.scan()
 
     def has_background(self) -> bool:
         """Whether processes of the command's groups have outlived it."""
         if not any(map(self._is_in_groups, self._background)):
-            self._find_groups()
+            self.scan()
         return bool(self._background)
 
     def scan_if_due(self) -> None:
         """Look for new groups from time to time."""
         if time.monotonic() >= self._next_scan:
-            self._find_groups()
+            self.scan()
 
     def share_terminal(self) -> None:
         """Hand the terminal over once the group has been stopped for using it. Until then, a pager may need it."""
@@ -106,7 +120,7 @@ class ProcessTree:
             self.signal_all(signal.SIGTERM)
 
     def close(self) -> None:
-        """Kill the command and whatever it has left running, and take the terminal back."""
+        """Kill the command and whatever it has left running, except the `protected`, and take the terminal back."""
         if sys.platform == "win32":
             children.kill_group(self.process)
         else:
@@ -114,7 +128,8 @@ class ProcessTree:
             self.take_terminal_back()
             if self._terminal is not None:
                 os.close(self._terminal)
-        self.process.wait()
+        if self.process.pid not in self.protected:
+            self.process.wait()
         self._guard.communicate()
 
     def signal_all(self, number: int) -> None:
@@ -122,7 +137,7 @@ class ProcessTree:
         if sys.platform == "win32":
             children.forward_signal(self.process, number)
             return
-        self._find_groups()
+        self.scan()
         detached = () if number == signal.SIGINT else self._detached  # a terminal's Ctrl-C does not reach them either
         for group in (*detached, *self._groups, self._guard.pid):
             with suppress(ProcessLookupError, PermissionError):
@@ -130,19 +145,20 @@ class ProcessTree:
 
     def condemn_detached(self) -> None:
         """Keep counting the present groups in other sessions as work, even if their parents exit first."""
-        self._find_groups()
+        self.scan()
         self._condemned = self._detached
 
-    def _find_groups(self) -> None:
-        """Tell the guard of the command's other groups."""
+    def scan(self) -> None:
+        """Tell the guard of the command's other groups, and find the `protected` processes."""
         now = time.monotonic()
         self._next_scan = now + min(now - self._started_at, SCAN_INTERVAL)  # most groups begin at the start
         if sys.platform == "win32":
             return
         groups = set()
         for group in self._groups:  # its processes may be orphans by now
-            with suppress(OSError):
-                os.killpg(group, 0)
+            with suppress(ProcessLookupError):
+                with suppress(PermissionError):
+                    os.killpg(group, 0)
                 groups.add(group)
         if is_running := self.process.poll() is None:
             groups.add(self.process.pid)  # it may be about to begin one
@@ -159,8 +175,10 @@ class ProcessTree:
         if (guarded := groups | self._detached) != told and self._guard.stdin is not None:
             with suppress(BrokenPipeError):  # the command has killed its own group
                 self._guard.stdin.write(" ".join(f"-{group}" for group in guarded).encode() + b"\n")
+        work = [pid for pid in parents if pid != self._guard.pid and self._is_in_groups(pid, *self._detached)]
+        self.protected = list(filter(_is_protected, work))
         if not is_running:
-            self._background = [pid for pid in parents if pid != self._guard.pid and self._is_in_groups(pid)]
+            self._background = list(filter(self._is_in_groups, work))
 
     def _find_detached(self, parents: dict[int, int]) -> set[int]:
         """Return the work's groups in other sessions, as under `su -c`. A daemon is an orphan, and is left alone."""
@@ -176,13 +194,33 @@ class ProcessTree:
         return found - own
 
     def _has_mark(self, pid: int) -> bool:
-        return bool(self._mark) and self._mark in Path(f"/proc/{pid}/environ").read_bytes().split(b"\0")
+        return self._marks.issubset(Path(f"/proc/{pid}/environ").read_bytes().split(b"\0"))
 
-    def _is_in_groups(self, pid: int) -> bool:
+    def _is_in_groups(self, pid: int, *more: int) -> bool:
         if sys.platform != "win32":
             with suppress(OSError):
-                return os.getpgid(pid) in (self._guard.pid, *self._groups)
+                return os.getpgid(pid) in (self._guard.pid, *self._groups, *more)
         return False
+
+
+def _start_guard() -> subprocess.Popen[bytes]:
+    """Start the guard in a new group, and wait until no signal for that group can end it."""
+    pipe = subprocess.PIPE
+    guard = subprocess.Popen((sys.executable, "-ISc", _GUARD), stdin=pipe, stdout=pipe, bufsize=0, process_group=0)
+    if guard.stdout is not None:
+        with guard.stdout as output:
+            output.read()
+        guard.stdout = None  # `communicate` would read it
+    return guard
+
+
+def _is_protected(pid: int) -> bool:
+    """Whether a process exists, and this one may not signal it."""
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        return isinstance(error, PermissionError)
+    return False
 
 
 def _list_family(ancestors: list[int], parents: dict[int, int]) -> list[int]:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import os
 import subprocess
 import threading
 import time
@@ -13,6 +12,7 @@ from contextlib import suppress
 from typing import IO
 
 from gossip_grpc.common.platforms import children
+from gossip_grpc.common.platforms.environment import received_environment
 
 MIN_PIPE_BYTES = 512
 """Input up to this size fits into every system's pipe, so writing it cannot block."""
@@ -28,7 +28,7 @@ _SYSTEMD_VARIABLES = ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "LISTEN_
 
 def command_environment() -> dict[str, str]:
     """Return the environment without systemd's variables, so that a command cannot notify in this process's name."""
-    return {name: value for name, value in os.environ.items() if name not in _SYSTEMD_VARIABLES}
+    return {name: value for name, value in received_environment().items() if name not in _SYSTEMD_VARIABLES}
 
 
 class CommandError(Exception):
@@ -47,7 +47,7 @@ class CommandRun(threading.Thread):
 
     Args:
         is_silent: whether to discard output that is not captured.
-        environ: the environment; None inherits that of this process.
+        environ: the environment; None for the one that this process has received.
         stdin: the command's input.
         max_output: capture standard output, and fail if it exceeds this many bytes. 0 captures nothing.
 
