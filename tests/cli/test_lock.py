@@ -308,3 +308,32 @@ def test_the_lock_is_kept_for_a_process_that_survives_the_stop_of_its_command(no
         assert nodes[0].get_lock("job") is not None
         process.communicate(timeout=DEADLINE)
     assert (process.returncode, nodes[0].get_lock("job")) == (128 + signal.SIGTERM, None)
+
+
+def test_a_paused_primary_is_not_listed_beside_its_successor(nodes):
+    def start_primary(node, port):
+        return start(node, "lock", "db", "--ttl", "3s", "--register", f"db:{port}", "--", "sleep", "600")
+
+    def resolve():
+        found = [one.port for one in nodes[2].resolve("db")]
+        assert len(found) < 2
+        return found
+
+    with start_primary(nodes[0], 1) as first:
+        wait_until(lambda: resolve() == [1])
+        with start_primary(nodes[1], 2) as second:
+            first.send_signal(signal.SIGSTOP)
+            try:
+                wait_until(lambda: resolve() == [2])
+            finally:
+                first.send_signal(signal.SIGCONT)
+                second.terminate()
+    assert (first.returncode, second.returncode) == (8, 128 + signal.SIGTERM)
+
+
+@pytest.mark.parametrize(
+    "options", ["--register db", "--register D_B:1", "--register db:1 --check x", "--check tcp://"]
+)
+def test_a_standby_learns_of_an_invalid_instance_before_its_turn(nodes, options):
+    with nodes[0].lock("job"):
+        assert run(nodes[0], "lock", "job", *options.split(), "--", "true")[0] == 2

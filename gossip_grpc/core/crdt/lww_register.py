@@ -41,11 +41,13 @@ class LWWRegisters:
         on_replaced: if set, is called with the old and the new write whenever a key's record changes, except for new
             keys that are merged in bulk. The new one is None if no known write has caused the change. A write that
             arrives after its successor counts as replaced by the key's current one.
+        on_reserved_change: if set, is called with a reserved key and its new record whenever that changes.
     """
 
     def __init__(self, records: dict[str, Record], leases: Leases, changes: ChangeLog) -> None:
         self.keys = SortedKeys()
         self.on_replaced: Callable[[Record | None, Record | None], None] | None = None
+        self.on_reserved_change: Callable[[str, Record | None], None] | None = None
         self._records = records
         self._leases = leases
         self._changes = changes
@@ -105,6 +107,8 @@ class LWWRegisters:
             self.keys.discard(key)
         if self.on_replaced is not None:
             self.on_replaced(old, None if cause is old else cause)
+        if self.on_reserved_change is not None and key.startswith(RESERVED_PREFIX):
+            self.on_reserved_change(key, new)
         if old is not None and old.origin.node_id == self._watched_node_id:
             self._on_watched_write(old, None if cause is old else cause)
         if self._changes.is_watched:

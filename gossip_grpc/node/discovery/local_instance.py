@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import TYPE_CHECKING, NamedTuple, cast
@@ -44,6 +45,11 @@ class InstanceClaim(NamedTuple):
     def is_draining(self) -> bool:
         """Whether the holder accepts no new requests."""
         return self.instance.health == instances.DRAINING
+
+    @property
+    def rank(self) -> tuple[bool, float]:
+        """Orders claims by precedence. A former leader that shares an address must not hide its successor."""
+        return not self.is_draining, self.instance.hold.token or math.inf
 
 
 class Phase(Enum):
@@ -143,14 +149,14 @@ class LocalInstance:
         return instances.encode_instance(stored)
 
     def merge_claims(self) -> bool:
-        """Adopt the newest claim that is not draining, or the newest claim if all are draining.
+        """Adopt the newest of the claims with the highest `rank`.
 
         Returns whether `check` or `first_caller` has changed.
         """
         before = self.check, self.first_caller
         for ended in self.called_at.keys() - self.holder_ids:
             del self.called_at[ended], self.stamps[ended]
-        ranked = sorted(self.claims.values(), key=lambda claim: not claim.is_draining)
+        ranked = sorted(self.claims.values(), key=lambda claim: claim.rank)
         if self.instance.health == instances.DRAINING and not ranked[-1].is_draining:
             self.check, self.health = None, AWAITING_CHECK  # the results were those of a drained process
         self.instance = ranked[-1].instance

@@ -267,6 +267,8 @@ def use_new_fields(node):
         node.call("LockService.ListLocks", "second", prefix="new/", page_token=page.next_page_token)
         conditions = [{"key": "new/lock", "hold": hold["token"]}]
         node.call("KeyValueService.Apply", "with a hold", conditions=conditions, deletes=["new/none"])
+        leader = registration | {"port": 9006, "hold": hold, "draining": True, "serves_under_hold": True}
+        node.call("DiscoveryService.Hold", "under a hold", 1, registration=leader)
         node.call("LockService.Unlock", **hold)
         node.call("LockService.Unlock", "by its holder", name="new/other", holder="one")
     session = {"dots": [MessageToDict(found.entry.dot)]} if found else {}

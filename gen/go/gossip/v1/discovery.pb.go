@@ -225,6 +225,8 @@ type Instance struct {
 	Zone string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
 	// Its own maintenance, or else that of a node. Absent unless `health` says so.
 	Maintenance *Maintenance `protobuf:"bytes,12,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
+	// The hold for which it is listed; absent if there is none. A client must not keep such an instance from an earlier list.
+	Hold *InstanceHold `protobuf:"bytes,13,opt,name=hold,proto3" json:"hold,omitempty"`
 	// Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start.
 	StoredCheck *Check `protobuf:"bytes,10,opt,name=stored_check,json=storedCheck,proto3" json:"stored_check,omitempty"`
 	// Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
@@ -244,8 +246,11 @@ type Instance struct {
 	StoredStamps map[uint64]uint64 `protobuf:"bytes,35,rep,name=stored_stamps,json=storedStamps,proto3" json:"stored_stamps,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
 	// Only in stored records: the `first_incarnation` of the node's process that wrote the record.
 	StoredFirstIncarnation uint64 `protobuf:"varint,36,opt,name=stored_first_incarnation,json=storedFirstIncarnation,proto3" json:"stored_first_incarnation,omitempty"`
-	unknownFields          protoimpl.UnknownFields
-	sizeCache              protoimpl.SizeCache
+	// Only in stored records: the health of an instance with a `hold`. Its `health` is unset, so that release 0.12.0, which
+	// would list it beyond the hold, takes the record for invalid.
+	StoredHealth  InstanceHealth `protobuf:"varint,37,opt,name=stored_health,json=storedHealth,proto3,enum=gossip.v1.InstanceHealth" json:"stored_health,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Instance) Reset() {
@@ -355,6 +360,13 @@ func (x *Instance) GetMaintenance() *Maintenance {
 	return nil
 }
 
+func (x *Instance) GetHold() *InstanceHold {
+	if x != nil {
+		return x.Hold
+	}
+	return nil
+}
+
 func (x *Instance) GetStoredCheck() *Check {
 	if x != nil {
 		return x.StoredCheck
@@ -411,6 +423,68 @@ func (x *Instance) GetStoredFirstIncarnation() uint64 {
 	return 0
 }
 
+func (x *Instance) GetStoredHealth() InstanceHealth {
+	if x != nil {
+		return x.StoredHealth
+	}
+	return InstanceHealth_INSTANCE_HEALTH_UNSPECIFIED
+}
+
+// The hold of a lock (see LockService) on which an instance depends.
+type InstanceHold struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The lock's name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// The hold's fencing token. Required.
+	Token         uint64 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InstanceHold) Reset() {
+	*x = InstanceHold{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InstanceHold) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InstanceHold) ProtoMessage() {}
+
+func (x *InstanceHold) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InstanceHold.ProtoReflect.Descriptor instead.
+func (*InstanceHold) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *InstanceHold) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *InstanceHold) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
 // Only in stored records: ends claims in another node's record of an instance.
 type StoredFence struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -424,7 +498,7 @@ type StoredFence struct {
 
 func (x *StoredFence) Reset() {
 	*x = StoredFence{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -436,7 +510,7 @@ func (x *StoredFence) String() string {
 func (*StoredFence) ProtoMessage() {}
 
 func (x *StoredFence) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -449,7 +523,7 @@ func (x *StoredFence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredFence.ProtoReflect.Descriptor instead.
 func (*StoredFence) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *StoredFence) GetHolders() map[uint64]uint64 {
@@ -487,7 +561,7 @@ type Maintenance struct {
 
 func (x *Maintenance) Reset() {
 	*x = Maintenance{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -499,7 +573,7 @@ func (x *Maintenance) String() string {
 func (*Maintenance) ProtoMessage() {}
 
 func (x *Maintenance) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -512,7 +586,7 @@ func (x *Maintenance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Maintenance.ProtoReflect.Descriptor instead.
 func (*Maintenance) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *Maintenance) GetService() string {
@@ -576,7 +650,7 @@ type StoredMaintenance struct {
 
 func (x *StoredMaintenance) Reset() {
 	*x = StoredMaintenance{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -588,7 +662,7 @@ func (x *StoredMaintenance) String() string {
 func (*StoredMaintenance) ProtoMessage() {}
 
 func (x *StoredMaintenance) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -601,7 +675,7 @@ func (x *StoredMaintenance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMaintenance.ProtoReflect.Descriptor instead.
 func (*StoredMaintenance) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StoredMaintenance) GetMaintenance() *Maintenance {
@@ -663,7 +737,7 @@ type Check struct {
 
 func (x *Check) Reset() {
 	*x = Check{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -675,7 +749,7 @@ func (x *Check) String() string {
 func (*Check) ProtoMessage() {}
 
 func (x *Check) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -688,7 +762,7 @@ func (x *Check) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Check.ProtoReflect.Descriptor instead.
 func (*Check) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Check) GetTarget() string {
@@ -750,14 +824,20 @@ type Registration struct {
 	// registration that can move between nodes, or its call at the old node keeps the instance from draining.
 	Holder string `protobuf:"bytes,8,opt,name=holder,proto3" json:"holder,omitempty"`
 	// The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone.
-	Zone          string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Zone string `protobuf:"bytes,9,opt,name=zone,proto3" json:"zone,omitempty"`
+	// Each node lists the instance only while it knows this hold, and shows the hold to those who look the instance up.
+	// Absent: the instance depends on no lock.
+	Hold *InstanceHold `protobuf:"bytes,10,opt,name=hold,proto3" json:"hold,omitempty"`
+	// With `hold`: whether to ignore `draining`. Set both while a node may run release 0.12.0. Such a node ignores this
+	// field and `hold`, so it then responds with a draining instance instead of listing it for ever.
+	ServesUnderHold bool `protobuf:"varint,11,opt,name=serves_under_hold,json=servesUnderHold,proto3" json:"serves_under_hold,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Registration) Reset() {
 	*x = Registration{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -769,7 +849,7 @@ func (x *Registration) String() string {
 func (*Registration) ProtoMessage() {}
 
 func (x *Registration) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -782,7 +862,7 @@ func (x *Registration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Registration.ProtoReflect.Descriptor instead.
 func (*Registration) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *Registration) GetService() string {
@@ -848,6 +928,20 @@ func (x *Registration) GetZone() string {
 	return ""
 }
 
+func (x *Registration) GetHold() *InstanceHold {
+	if x != nil {
+		return x.Hold
+	}
+	return nil
+}
+
+func (x *Registration) GetServesUnderHold() bool {
+	if x != nil {
+		return x.ServesUnderHold
+	}
+	return false
+}
+
 // The route from a caller to the node, as seen from the caller's machine.
 type Route struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -861,7 +955,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -873,7 +967,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -886,7 +980,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Route) GetSources() []string {
@@ -920,7 +1014,7 @@ type DiscoveryServiceHoldRequest struct {
 
 func (x *DiscoveryServiceHoldRequest) Reset() {
 	*x = DiscoveryServiceHoldRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -932,7 +1026,7 @@ func (x *DiscoveryServiceHoldRequest) String() string {
 func (*DiscoveryServiceHoldRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -945,7 +1039,7 @@ func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *DiscoveryServiceHoldRequest) GetRegistration() *Registration {
@@ -987,7 +1081,7 @@ type DiscoveryServiceHoldResponse struct {
 
 func (x *DiscoveryServiceHoldResponse) Reset() {
 	*x = DiscoveryServiceHoldResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -999,7 +1093,7 @@ func (x *DiscoveryServiceHoldResponse) String() string {
 func (*DiscoveryServiceHoldResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1012,7 +1106,7 @@ func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *DiscoveryServiceHoldResponse) GetInstance() *Instance {
@@ -1058,7 +1152,7 @@ type DiscoveryServiceRegisterRequest struct {
 
 func (x *DiscoveryServiceRegisterRequest) Reset() {
 	*x = DiscoveryServiceRegisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1070,7 +1164,7 @@ func (x *DiscoveryServiceRegisterRequest) String() string {
 func (*DiscoveryServiceRegisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1083,7 +1177,7 @@ func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *DiscoveryServiceRegisterRequest) GetRegistration() *Registration {
@@ -1120,7 +1214,7 @@ type DiscoveryServiceRegisterResponse struct {
 
 func (x *DiscoveryServiceRegisterResponse) Reset() {
 	*x = DiscoveryServiceRegisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1132,7 +1226,7 @@ func (x *DiscoveryServiceRegisterResponse) String() string {
 func (*DiscoveryServiceRegisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1145,7 +1239,7 @@ func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DiscoveryServiceRegisterResponse) GetInstance() *Instance {
@@ -1179,7 +1273,7 @@ type DiscoveryServiceDeregisterRequest struct {
 
 func (x *DiscoveryServiceDeregisterRequest) Reset() {
 	*x = DiscoveryServiceDeregisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1191,7 +1285,7 @@ func (x *DiscoveryServiceDeregisterRequest) String() string {
 func (*DiscoveryServiceDeregisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1204,7 +1298,7 @@ func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use DiscoveryServiceDeregisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DiscoveryServiceDeregisterRequest) GetService() string {
@@ -1250,7 +1344,7 @@ type DiscoveryServiceDeregisterResponse struct {
 
 func (x *DiscoveryServiceDeregisterResponse) Reset() {
 	*x = DiscoveryServiceDeregisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1262,7 +1356,7 @@ func (x *DiscoveryServiceDeregisterResponse) String() string {
 func (*DiscoveryServiceDeregisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1275,7 +1369,7 @@ func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use DiscoveryServiceDeregisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DiscoveryServiceDeregisterResponse) GetFound() bool {
@@ -1321,7 +1415,7 @@ type DiscoveryServiceDeregisterScopedRequest struct {
 
 func (x *DiscoveryServiceDeregisterScopedRequest) Reset() {
 	*x = DiscoveryServiceDeregisterScopedRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1333,7 +1427,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) String() string {
 func (*DiscoveryServiceDeregisterScopedRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1346,7 +1440,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DiscoveryServiceDeregisterScopedRequest) GetService() string {
@@ -1408,7 +1502,7 @@ type DiscoveryServiceDeregisterScopedResponse struct {
 
 func (x *DiscoveryServiceDeregisterScopedResponse) Reset() {
 	*x = DiscoveryServiceDeregisterScopedResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1420,7 +1514,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) String() string {
 func (*DiscoveryServiceDeregisterScopedResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1433,7 +1527,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiscoveryServiceDeregisterScopedResponse) GetFound() bool {
@@ -1476,7 +1570,7 @@ type DiscoveryServiceResolveRequest struct {
 
 func (x *DiscoveryServiceResolveRequest) Reset() {
 	*x = DiscoveryServiceResolveRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1488,7 +1582,7 @@ func (x *DiscoveryServiceResolveRequest) String() string {
 func (*DiscoveryServiceResolveRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1501,7 +1595,7 @@ func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DiscoveryServiceResolveRequest) GetService() string {
@@ -1559,7 +1653,7 @@ type DiscoveryServiceResolveResponse struct {
 
 func (x *DiscoveryServiceResolveResponse) Reset() {
 	*x = DiscoveryServiceResolveResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1571,7 +1665,7 @@ func (x *DiscoveryServiceResolveResponse) String() string {
 func (*DiscoveryServiceResolveResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1584,7 +1678,7 @@ func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DiscoveryServiceResolveResponse) GetInstances() []*Instance {
@@ -1648,7 +1742,7 @@ type DiscoveryServiceWatchRequest struct {
 
 func (x *DiscoveryServiceWatchRequest) Reset() {
 	*x = DiscoveryServiceWatchRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1660,7 +1754,7 @@ func (x *DiscoveryServiceWatchRequest) String() string {
 func (*DiscoveryServiceWatchRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1673,7 +1767,7 @@ func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DiscoveryServiceWatchRequest) GetService() string {
@@ -1768,7 +1862,7 @@ type DiscoveryServiceWatchResponse struct {
 
 func (x *DiscoveryServiceWatchResponse) Reset() {
 	*x = DiscoveryServiceWatchResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1780,7 +1874,7 @@ func (x *DiscoveryServiceWatchResponse) String() string {
 func (*DiscoveryServiceWatchResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1793,7 +1887,7 @@ func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DiscoveryServiceWatchResponse) GetInstances() []*Instance {
@@ -1892,7 +1986,7 @@ type DiscoveryServiceListRequest struct {
 
 func (x *DiscoveryServiceListRequest) Reset() {
 	*x = DiscoveryServiceListRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1904,7 +1998,7 @@ func (x *DiscoveryServiceListRequest) String() string {
 func (*DiscoveryServiceListRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1917,7 +2011,7 @@ func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DiscoveryServiceListRequest) GetService() string {
@@ -1974,7 +2068,7 @@ type DiscoveryServiceListResponse struct {
 
 func (x *DiscoveryServiceListResponse) Reset() {
 	*x = DiscoveryServiceListResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1986,7 +2080,7 @@ func (x *DiscoveryServiceListResponse) String() string {
 func (*DiscoveryServiceListResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1999,7 +2093,7 @@ func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DiscoveryServiceListResponse) GetInstances() []*Instance {
@@ -2059,7 +2153,7 @@ type DiscoveryServiceStartMaintenanceRequest struct {
 
 func (x *DiscoveryServiceStartMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceStartMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2071,7 +2165,7 @@ func (x *DiscoveryServiceStartMaintenanceRequest) String() string {
 func (*DiscoveryServiceStartMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceStartMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2084,7 +2178,7 @@ func (x *DiscoveryServiceStartMaintenanceRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceStartMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceStartMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DiscoveryServiceStartMaintenanceRequest) GetService() string {
@@ -2144,7 +2238,7 @@ type DiscoveryServiceStartMaintenanceResponse struct {
 
 func (x *DiscoveryServiceStartMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceStartMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2156,7 +2250,7 @@ func (x *DiscoveryServiceStartMaintenanceResponse) String() string {
 func (*DiscoveryServiceStartMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceStartMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2169,7 +2263,7 @@ func (x *DiscoveryServiceStartMaintenanceResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceStartMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceStartMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DiscoveryServiceStartMaintenanceResponse) GetMaintenance() *Maintenance {
@@ -2212,7 +2306,7 @@ type DiscoveryServiceEndMaintenanceRequest struct {
 
 func (x *DiscoveryServiceEndMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceEndMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2224,7 +2318,7 @@ func (x *DiscoveryServiceEndMaintenanceRequest) String() string {
 func (*DiscoveryServiceEndMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceEndMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2237,7 +2331,7 @@ func (x *DiscoveryServiceEndMaintenanceRequest) ProtoReflect() protoreflect.Mess
 
 // Deprecated: Use DiscoveryServiceEndMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceEndMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DiscoveryServiceEndMaintenanceRequest) GetService() string {
@@ -2288,7 +2382,7 @@ type DiscoveryServiceEndMaintenanceResponse struct {
 
 func (x *DiscoveryServiceEndMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceEndMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2300,7 +2394,7 @@ func (x *DiscoveryServiceEndMaintenanceResponse) String() string {
 func (*DiscoveryServiceEndMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceEndMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2313,7 +2407,7 @@ func (x *DiscoveryServiceEndMaintenanceResponse) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use DiscoveryServiceEndMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceEndMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DiscoveryServiceEndMaintenanceResponse) GetFound() bool {
@@ -2347,7 +2441,7 @@ type DiscoveryServiceListMaintenanceRequest struct {
 
 func (x *DiscoveryServiceListMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceListMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2359,7 +2453,7 @@ func (x *DiscoveryServiceListMaintenanceRequest) String() string {
 func (*DiscoveryServiceListMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2372,7 +2466,7 @@ func (x *DiscoveryServiceListMaintenanceRequest) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use DiscoveryServiceListMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DiscoveryServiceListMaintenanceRequest) GetService() string {
@@ -2418,7 +2512,7 @@ type DiscoveryServiceListMaintenanceResponse struct {
 
 func (x *DiscoveryServiceListMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceListMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2430,7 +2524,7 @@ func (x *DiscoveryServiceListMaintenanceResponse) String() string {
 func (*DiscoveryServiceListMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2443,7 +2537,7 @@ func (x *DiscoveryServiceListMaintenanceResponse) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceListMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{26}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DiscoveryServiceListMaintenanceResponse) GetMaintenances() []*Maintenance {
@@ -2471,7 +2565,7 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xd6\x06\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xc3\a\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2484,7 +2578,8 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x03ttl\x18\a \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x17\n" +
 	"\anode_id\x18\b \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04zone\x18\t \x01(\tR\x04zone\x128\n" +
-	"\vmaintenance\x18\f \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x123\n" +
+	"\vmaintenance\x18\f \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12+\n" +
+	"\x04hold\x18\r \x01(\v2\x17.gossip.v1.InstanceHoldR\x04hold\x123\n" +
 	"\fstored_check\x18\n" +
 	" \x01(\v2\x10.gossip.v1.CheckR\vstoredCheck\x12&\n" +
 	"\x0fstored_is_local\x18\x1e \x01(\bR\rstoredIsLocal\x12*\n" +
@@ -2493,10 +2588,14 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x14stored_is_unattended\x18! \x01(\bR\x12storedIsUnattended\x12/\n" +
 	"\x14stored_is_in_process\x18\" \x01(\bR\x11storedIsInProcess\x12J\n" +
 	"\rstored_stamps\x18# \x03(\v2%.gossip.v1.Instance.StoredStampsEntryR\fstoredStamps\x128\n" +
-	"\x18stored_first_incarnation\x18$ \x01(\x04R\x16storedFirstIncarnation\x1a?\n" +
+	"\x18stored_first_incarnation\x18$ \x01(\x04R\x16storedFirstIncarnation\x12>\n" +
+	"\rstored_health\x18% \x01(\x0e2\x19.gossip.v1.InstanceHealthR\fstoredHealth\x1a?\n" +
 	"\x11StoredStampsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"\xac\x01\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"8\n" +
+	"\fInstanceHold\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"\xac\x01\n" +
 	"\vStoredFence\x12=\n" +
 	"\aholders\x18\x01 \x03(\v2#.gossip.v1.StoredFence.HoldersEntryR\aholders\x12\"\n" +
 	"\fderegistered\x18\x02 \x01(\x06R\fderegistered\x1a:\n" +
@@ -2522,7 +2621,7 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +
 	"\atimeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1a\n" +
 	"\bfailures\x18\x04 \x01(\rR\bfailures\x12\x1c\n" +
-	"\tsuccesses\x18\x05 \x01(\rR\tsuccesses\"\x82\x02\n" +
+	"\tsuccesses\x18\x05 \x01(\rR\tsuccesses\"\xdb\x02\n" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2532,7 +2631,10 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\bdraining\x18\x06 \x01(\bR\bdraining\x12&\n" +
 	"\x05route\x18\a \x01(\v2\x10.gossip.v1.RouteR\x05route\x12\x16\n" +
 	"\x06holder\x18\b \x01(\tR\x06holder\x12\x12\n" +
-	"\x04zone\x18\t \x01(\tR\x04zone\";\n" +
+	"\x04zone\x18\t \x01(\tR\x04zone\x12+\n" +
+	"\x04hold\x18\n" +
+	" \x01(\v2\x17.gossip.v1.InstanceHoldR\x04hold\x12*\n" +
+	"\x11serves_under_hold\x18\v \x01(\bR\x0fservesUnderHold\";\n" +
 	"\x05Route\x12\x18\n" +
 	"\asources\x18\x01 \x03(\tR\asources\x12\x18\n" +
 	"\atargets\x18\x02 \x03(\tR\atargets\"\xa5\x01\n" +
@@ -2702,118 +2804,122 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
+var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
 var file_gossip_v1_discovery_proto_goTypes = []any{
 	(InstanceHealth)(0),                              // 0: gossip.v1.InstanceHealth
 	(InstanceCause)(0),                               // 1: gossip.v1.InstanceCause
 	(DeregisterScope)(0),                             // 2: gossip.v1.DeregisterScope
 	(*Instance)(nil),                                 // 3: gossip.v1.Instance
-	(*StoredFence)(nil),                              // 4: gossip.v1.StoredFence
-	(*Maintenance)(nil),                              // 5: gossip.v1.Maintenance
-	(*StoredMaintenance)(nil),                        // 6: gossip.v1.StoredMaintenance
-	(*Check)(nil),                                    // 7: gossip.v1.Check
-	(*Registration)(nil),                             // 8: gossip.v1.Registration
-	(*Route)(nil),                                    // 9: gossip.v1.Route
-	(*DiscoveryServiceHoldRequest)(nil),              // 10: gossip.v1.DiscoveryServiceHoldRequest
-	(*DiscoveryServiceHoldResponse)(nil),             // 11: gossip.v1.DiscoveryServiceHoldResponse
-	(*DiscoveryServiceRegisterRequest)(nil),          // 12: gossip.v1.DiscoveryServiceRegisterRequest
-	(*DiscoveryServiceRegisterResponse)(nil),         // 13: gossip.v1.DiscoveryServiceRegisterResponse
-	(*DiscoveryServiceDeregisterRequest)(nil),        // 14: gossip.v1.DiscoveryServiceDeregisterRequest
-	(*DiscoveryServiceDeregisterResponse)(nil),       // 15: gossip.v1.DiscoveryServiceDeregisterResponse
-	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 16: gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 17: gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	(*DiscoveryServiceResolveRequest)(nil),           // 18: gossip.v1.DiscoveryServiceResolveRequest
-	(*DiscoveryServiceResolveResponse)(nil),          // 19: gossip.v1.DiscoveryServiceResolveResponse
-	(*DiscoveryServiceWatchRequest)(nil),             // 20: gossip.v1.DiscoveryServiceWatchRequest
-	(*DiscoveryServiceWatchResponse)(nil),            // 21: gossip.v1.DiscoveryServiceWatchResponse
-	(*DiscoveryServiceListRequest)(nil),              // 22: gossip.v1.DiscoveryServiceListRequest
-	(*DiscoveryServiceListResponse)(nil),             // 23: gossip.v1.DiscoveryServiceListResponse
-	(*DiscoveryServiceStartMaintenanceRequest)(nil),  // 24: gossip.v1.DiscoveryServiceStartMaintenanceRequest
-	(*DiscoveryServiceStartMaintenanceResponse)(nil), // 25: gossip.v1.DiscoveryServiceStartMaintenanceResponse
-	(*DiscoveryServiceEndMaintenanceRequest)(nil),    // 26: gossip.v1.DiscoveryServiceEndMaintenanceRequest
-	(*DiscoveryServiceEndMaintenanceResponse)(nil),   // 27: gossip.v1.DiscoveryServiceEndMaintenanceResponse
-	(*DiscoveryServiceListMaintenanceRequest)(nil),   // 28: gossip.v1.DiscoveryServiceListMaintenanceRequest
-	(*DiscoveryServiceListMaintenanceResponse)(nil),  // 29: gossip.v1.DiscoveryServiceListMaintenanceResponse
-	nil,                           // 30: gossip.v1.Instance.StoredStampsEntry
-	nil,                           // 31: gossip.v1.StoredFence.HoldersEntry
-	nil,                           // 32: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	(*durationpb.Duration)(nil),   // 33: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 34: google.protobuf.Timestamp
-	(*Session)(nil),               // 35: gossip.v1.Session
-	(*SyncState)(nil),             // 36: gossip.v1.SyncState
+	(*InstanceHold)(nil),                             // 4: gossip.v1.InstanceHold
+	(*StoredFence)(nil),                              // 5: gossip.v1.StoredFence
+	(*Maintenance)(nil),                              // 6: gossip.v1.Maintenance
+	(*StoredMaintenance)(nil),                        // 7: gossip.v1.StoredMaintenance
+	(*Check)(nil),                                    // 8: gossip.v1.Check
+	(*Registration)(nil),                             // 9: gossip.v1.Registration
+	(*Route)(nil),                                    // 10: gossip.v1.Route
+	(*DiscoveryServiceHoldRequest)(nil),              // 11: gossip.v1.DiscoveryServiceHoldRequest
+	(*DiscoveryServiceHoldResponse)(nil),             // 12: gossip.v1.DiscoveryServiceHoldResponse
+	(*DiscoveryServiceRegisterRequest)(nil),          // 13: gossip.v1.DiscoveryServiceRegisterRequest
+	(*DiscoveryServiceRegisterResponse)(nil),         // 14: gossip.v1.DiscoveryServiceRegisterResponse
+	(*DiscoveryServiceDeregisterRequest)(nil),        // 15: gossip.v1.DiscoveryServiceDeregisterRequest
+	(*DiscoveryServiceDeregisterResponse)(nil),       // 16: gossip.v1.DiscoveryServiceDeregisterResponse
+	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 17: gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 18: gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	(*DiscoveryServiceResolveRequest)(nil),           // 19: gossip.v1.DiscoveryServiceResolveRequest
+	(*DiscoveryServiceResolveResponse)(nil),          // 20: gossip.v1.DiscoveryServiceResolveResponse
+	(*DiscoveryServiceWatchRequest)(nil),             // 21: gossip.v1.DiscoveryServiceWatchRequest
+	(*DiscoveryServiceWatchResponse)(nil),            // 22: gossip.v1.DiscoveryServiceWatchResponse
+	(*DiscoveryServiceListRequest)(nil),              // 23: gossip.v1.DiscoveryServiceListRequest
+	(*DiscoveryServiceListResponse)(nil),             // 24: gossip.v1.DiscoveryServiceListResponse
+	(*DiscoveryServiceStartMaintenanceRequest)(nil),  // 25: gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	(*DiscoveryServiceStartMaintenanceResponse)(nil), // 26: gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	(*DiscoveryServiceEndMaintenanceRequest)(nil),    // 27: gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	(*DiscoveryServiceEndMaintenanceResponse)(nil),   // 28: gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	(*DiscoveryServiceListMaintenanceRequest)(nil),   // 29: gossip.v1.DiscoveryServiceListMaintenanceRequest
+	(*DiscoveryServiceListMaintenanceResponse)(nil),  // 30: gossip.v1.DiscoveryServiceListMaintenanceResponse
+	nil,                           // 31: gossip.v1.Instance.StoredStampsEntry
+	nil,                           // 32: gossip.v1.StoredFence.HoldersEntry
+	nil,                           // 33: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 35: google.protobuf.Timestamp
+	(*Session)(nil),               // 36: gossip.v1.Session
+	(*SyncState)(nil),             // 37: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
 	1,  // 1: gossip.v1.Instance.cause_code:type_name -> gossip.v1.InstanceCause
-	33, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
-	5,  // 3: gossip.v1.Instance.maintenance:type_name -> gossip.v1.Maintenance
-	7,  // 4: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	30, // 5: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
-	31, // 6: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
-	34, // 7: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
-	5,  // 8: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
-	33, // 9: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	33, // 10: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	7,  // 11: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	9,  // 12: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	8,  // 13: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	3,  // 14: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	35, // 15: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	36, // 16: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
-	8,  // 17: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	33, // 18: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	35, // 19: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	3,  // 20: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	35, // 21: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	35, // 22: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	35, // 23: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	35, // 24: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	2,  // 25: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	35, // 26: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	35, // 27: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	3,  // 28: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	36, // 29: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	35, // 30: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	3,  // 31: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	36, // 32: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 33: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	32, // 34: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	35, // 35: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	3,  // 36: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	36, // 37: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	35, // 38: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
-	5,  // 39: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
-	35, // 40: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
-	35, // 41: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
-	35, // 42: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
-	35, // 43: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
-	5,  // 44: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
-	36, // 45: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
-	10, // 46: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	12, // 47: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	14, // 48: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	16, // 49: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	18, // 50: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	20, // 51: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	22, // 52: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	24, // 53: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
-	26, // 54: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
-	28, // 55: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
-	11, // 56: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	13, // 57: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	15, // 58: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	17, // 59: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	19, // 60: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	21, // 61: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	23, // 62: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	25, // 63: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
-	27, // 64: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
-	29, // 65: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
-	56, // [56:66] is the sub-list for method output_type
-	46, // [46:56] is the sub-list for method input_type
-	46, // [46:46] is the sub-list for extension type_name
-	46, // [46:46] is the sub-list for extension extendee
-	0,  // [0:46] is the sub-list for field type_name
+	34, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	6,  // 3: gossip.v1.Instance.maintenance:type_name -> gossip.v1.Maintenance
+	4,  // 4: gossip.v1.Instance.hold:type_name -> gossip.v1.InstanceHold
+	8,  // 5: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
+	31, // 6: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
+	0,  // 7: gossip.v1.Instance.stored_health:type_name -> gossip.v1.InstanceHealth
+	32, // 8: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
+	35, // 9: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
+	6,  // 10: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
+	34, // 11: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	34, // 12: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	8,  // 13: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	10, // 14: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	4,  // 15: gossip.v1.Registration.hold:type_name -> gossip.v1.InstanceHold
+	9,  // 16: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	3,  // 17: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	36, // 18: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	37, // 19: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
+	9,  // 20: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	34, // 21: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	36, // 22: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	3,  // 23: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	36, // 24: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	36, // 25: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	36, // 26: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	36, // 27: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	2,  // 28: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	36, // 29: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	36, // 30: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	3,  // 31: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	37, // 32: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	36, // 33: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	3,  // 34: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	37, // 35: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	3,  // 36: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	33, // 37: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	36, // 38: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	3,  // 39: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	37, // 40: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	36, // 41: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
+	6,  // 42: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
+	36, // 43: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
+	36, // 44: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
+	36, // 45: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
+	36, // 46: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
+	6,  // 47: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
+	37, // 48: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
+	11, // 49: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	13, // 50: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	15, // 51: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	17, // 52: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	19, // 53: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	21, // 54: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	23, // 55: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	25, // 56: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	27, // 57: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	29, // 58: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
+	12, // 59: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	14, // 60: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	16, // 61: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	18, // 62: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	20, // 63: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	22, // 64: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	24, // 65: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	26, // 66: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	28, // 67: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	30, // 68: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
+	59, // [59:69] is the sub-list for method output_type
+	49, // [49:59] is the sub-list for method input_type
+	49, // [49:49] is the sub-list for extension type_name
+	49, // [49:49] is the sub-list for extension extendee
+	0,  // [0:49] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -2828,7 +2934,7 @@ func file_gossip_v1_discovery_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   30,
+			NumMessages:   31,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -155,6 +155,7 @@ class Instance(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
     STORED_CHECK_FIELD_NUMBER: _builtins.int
     STORED_IS_LOCAL_FIELD_NUMBER: _builtins.int
     STORED_IS_CHECKED_FIELD_NUMBER: _builtins.int
@@ -163,6 +164,7 @@ class Instance(_message.Message):
     STORED_IS_IN_PROCESS_FIELD_NUMBER: _builtins.int
     STORED_STAMPS_FIELD_NUMBER: _builtins.int
     STORED_FIRST_INCARNATION_FIELD_NUMBER: _builtins.int
+    STORED_HEALTH_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service."""
     address: _builtins.str
@@ -193,6 +195,10 @@ class Instance(_message.Message):
     """Only in stored records: all holders are part of the node's process, so none can fail over to another node."""
     stored_first_incarnation: _builtins.int
     """Only in stored records: the `first_incarnation` of the node's process that wrote the record."""
+    stored_health: Global___InstanceHealth.ValueType
+    """Only in stored records: the health of an instance with a `hold`. Its `health` is unset, so that release 0.12.0, which
+    would list it beyond the hold, takes the record for invalid.
+    """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The instance's tags, in the order in which they were given."""
@@ -204,6 +210,10 @@ class Instance(_message.Message):
     @_builtins.property
     def maintenance(self) -> Global___Maintenance:
         """Its own maintenance, or else that of a node. Absent unless `health` says so."""
+
+    @_builtins.property
+    def hold(self) -> Global___InstanceHold:
+        """The hold for which it is listed; absent if there is none. A client must not keep such an instance from an earlier list."""
 
     @_builtins.property
     def stored_check(self) -> Global___Check:
@@ -233,6 +243,7 @@ class Instance(_message.Message):
         node_id: _builtins.str = ...,
         zone: _builtins.str = ...,
         maintenance: Global___Maintenance | None = ...,
+        hold: Global___InstanceHold | None = ...,
         stored_check: Global___Check | None = ...,
         stored_is_local: _builtins.bool = ...,
         stored_is_checked: _builtins.bool = ...,
@@ -241,14 +252,41 @@ class Instance(_message.Message):
         stored_is_in_process: _builtins.bool = ...,
         stored_stamps: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         stored_first_incarnation: _builtins.int = ...,
+        stored_health: Global___InstanceHealth.ValueType = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Instance: _TypeAlias = Instance  # noqa: Y015
+
+@_typing.final
+class InstanceHold(_message.Message):
+    """The hold of a lock (see LockService) on which an instance depends."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    TOKEN_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """The lock's name."""
+    token: _builtins.int
+    """The hold's fencing token. Required."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        token: _builtins.int = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "token", b"token"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceHold: _TypeAlias = InstanceHold  # noqa: Y015
 
 @_typing.final
 class StoredFence(_message.Message):
@@ -448,6 +486,8 @@ class Registration(_message.Message):
     ROUTE_FIELD_NUMBER: _builtins.int
     HOLDER_FIELD_NUMBER: _builtins.int
     ZONE_FIELD_NUMBER: _builtins.int
+    HOLD_FIELD_NUMBER: _builtins.int
+    SERVES_UNDER_HOLD_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service: 1 to 63 characters of `a-z`, `0-9` and `-`, neither first nor last a `-`."""
     address: _builtins.str
@@ -466,6 +506,10 @@ class Registration(_message.Message):
     """
     zone: _builtins.str
     """The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone."""
+    serves_under_hold: _builtins.bool
+    """With `hold`: whether to ignore `draining`. Set both while a node may run release 0.12.0. Such a node ignores this
+    field and `hold`, so it then responds with a draining instance instead of listing it for ever.
+    """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 32 tags, each of 1 to 128 characters of `A-Za-z0-9._:/@+=-`, not starting with `-`. A tag `NAME=VALUE`
@@ -480,6 +524,12 @@ class Registration(_message.Message):
     def route(self) -> Global___Route:
         """The caller's route to the node, if `address` is empty. The node uses it to avoid advertising a proxy's address."""
 
+    @_builtins.property
+    def hold(self) -> Global___InstanceHold:
+        """Each node lists the instance only while it knows this hold, and shows the hold to those who look the instance up.
+        Absent: the instance depends on no lock.
+        """
+
     def __init__(
         self,
         *,
@@ -492,10 +542,12 @@ class Registration(_message.Message):
         route: Global___Route | None = ...,
         holder: _builtins.str = ...,
         zone: _builtins.str = ...,
+        hold: Global___InstanceHold | None = ...,
+        serves_under_hold: _builtins.bool = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "route", b"route"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "hold", b"hold", "route", b"route"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check", b"check", "draining", b"draining", "holder", b"holder", "port", b"port", "route", b"route", "service", b"service", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check", b"check", "draining", b"draining", "hold", b"hold", "holder", b"holder", "port", b"port", "route", b"route", "serves_under_hold", b"serves_under_hold", "service", b"service", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

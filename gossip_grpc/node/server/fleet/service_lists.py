@@ -345,7 +345,7 @@ class ServiceWatches:
             return current
         removed = Instance()
         removed.CopyFrom(listed)
-        has_vanished = current is None and self._has_vanished_with_node(listed)
+        has_vanished = current is None and not listed.HasField("hold") and self._has_vanished_with_node(listed)
         removed.cause_code = INSTANCE_CAUSE_VANISHED if has_vanished else INSTANCE_CAUSE_WITHDRAWN
         return removed
 

@@ -26,6 +26,7 @@ from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.discovery.unreachable import iter_with_unreachable
 from gossip_grpc.node.peers.urgent import DISK_WAIT_TIMEOUT
 from gossip_grpc.node.server.access import callers
+from gossip_grpc.node.server.conditions.lock_messages import check_name
 from gossip_grpc.node.server.fleet.service_lists import ServiceWatches
 from gossip_grpc.node.server.methods import client_of
 from gossip_grpc.node.server.page_tokens import ListedData
@@ -47,6 +48,12 @@ NEW_HOLDER_TIMEOUT = 0.5
 
 def _connection_of(context: Any) -> str:
     return "" if context is None else str(context.peer())
+
+
+def _check_hold(hold: discovery_pb2.InstanceHold) -> discovery_pb2.InstanceHold:
+    if not hold.token:
+        raise LocalError("registration.hold.token is 0; acquire the lock first", field="registration.hold.token")
+    return discovery_pb2.InstanceHold(name=check_name(hold.name, "registration.hold.name"), token=hold.token)
 
 
 def _is_partitioned(state: SyncState) -> bool:
@@ -340,18 +347,21 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             if registration.HasField("check")
             else None
         )
+        hold = _check_hold(registration.hold) if registration.HasField("hold") else None
+        is_draining = registration.draining and not (hold is not None and registration.serves_under_hold)
         instance = discovery_pb2.Instance(
             service=registration.service,
             address=address,
             port=port,
             tags=tags,
-            health=instances.DRAINING if registration.draining else instances.HEALTHY,
+            health=instances.DRAINING if is_draining else instances.HEALTHY,
             ttl=encode_duration(ttl) if ttl else None,
             zone=instances.check_zone(registration.zone, "registration.zone"),
+            hold=hold,
         )
         caller = registration.holder[:64] or _connection_of(context)
         holder_ids = {merge.TTL_HOLDER} if ttl else set()
-        if not ttl or (registration.draining and registration.holder):  # a renewal can drain its holder's call
+        if not ttl or (is_draining and registration.holder):  # a renewal can drain its holder's call
             holder_ids.add(merge.identify_holder(registration.holder[:64]))
         spec = check and registration.check
         return InstanceClaim(instance, check, spec, caller, frozenset(holder_ids), is_in_process=context is None)
