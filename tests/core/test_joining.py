@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import AsyncIterator
+from dataclasses import replace
 from typing import Any
 
 import pytest
@@ -157,6 +158,57 @@ def test_two_newcomers_in_a_chain_wait_for_the_seed_at_its_end(paused_at: str) -
     assert [(host.engine and host.engine.ready, host.store.live_count) for host in world.hosts.values()] == [
         (True, 100)
     ] * 3
+
+
+def start_empty(cluster: VirtualCluster, name: str, seeds: str, voters: str = "abc", **settings: Any) -> Engine:
+    settings = {"bootstrap_alone": "off", "initial_voters": frozenset(voters), "has_join": True} | settings
+    return cluster.add(name, EngineSettings(**settings), seeds=tuple(seeds))
+
+
+@pytest.mark.parametrize("bystander", [None, "off", "on"], ids=["alone", "a node without a list", "one that gives up"])
+@pytest.mark.parametrize("third", ["empty", "with data", "with data, and no seed of theirs"])
+def test_empty_voters_wait_for_the_last_one(third: str, bystander: str | None) -> None:
+    cluster = VirtualCluster()
+    original = start_empty(cluster, "a", "")
+    cluster.act("a", lambda engine, now: engine.writes.put("k", "v", now))
+    cluster.kill("a")
+    nodes = [start_empty(cluster, name, "bc" if "no seed" in third else "abc") for name in "bc"]
+    if bystander:
+        start_empty(cluster, "x", "bc", voters="", bootstrap_alone=bystander)
+    assert not cluster.pass_time(
+        40, lambda: any(one.sync_state.has_synced for one in cluster.engines.values() if one is not original)
+    )
+    assert not any(node.ready for node in nodes)
+    assert "waits for a of initial_voters" in nodes[0].lifecycle.describe_wait()
+    if third == "empty":
+        start_empty(cluster, "a", "abc")
+    else:
+        settings = replace(original.settings, has_seeds=True)
+        restarted = Engine(
+            original.store.origin, Member(0, "a:1"), settings, random.Random(1), cluster.now, store=original.store
+        )
+        restarted.membership.directory.set_seeds(["b:1"])
+        cluster.adopt("a", restarted)
+    assert cluster.pass_time(8, lambda: all(node.ready for node in nodes))
+    assert [node.store.live_count for node in nodes] == [int(third != "empty")] * 2
+
+
+@pytest.mark.parametrize("seed", range(5))
+@pytest.mark.parametrize("seeds", ["aaaaa", "aabcd", "bcdea"], ids=["star", "chain", "ring"])
+def test_empty_voters_begin_a_cluster_although_none_has_all_as_seeds(seeds: str, seed: int) -> None:
+    cluster = VirtualCluster(seed)
+    nodes = [start_empty(cluster, name, one, voters="abcde") for name, one in zip("abcde", seeds, strict=True)]
+    assert cluster.pass_time(8, lambda: all(node.ready for node in nodes))
+
+
+@pytest.mark.parametrize("remedy", ["bootstrap_alone", "a shorter list"])
+def test_an_operator_can_begin_without_a_listed_voter(remedy: str) -> None:
+    cluster = VirtualCluster()
+    alone = "on" if remedy == "bootstrap_alone" else "off"
+    nodes = [start_empty(cluster, "b", "bc", bootstrap_alone=alone), start_empty(cluster, "c", "bc")]
+    for name in "bc" if alone == "off" else "":
+        cluster.act(name, lambda engine, now: engine.set_initial_voters(frozenset("bc"), now))
+    assert cluster.pass_time(20, lambda: all(node.sync_state.is_in_sync for node in nodes))
 
 
 def start_beside_a_node_that_gave_up(faults: str) -> Simulation:

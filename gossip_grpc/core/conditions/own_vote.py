@@ -66,6 +66,7 @@ class OwnVote:
         lifecycle.member = mark_list(member, self.listed)._replace(
             is_standalone=is_standalone, conditional_prefixes=prefixes
         )
+        lifecycle.joining.set_voters(self.listed, own, self._store.members())
         self._rules.set_list(frozenset([own]) if is_standalone else self.listed)
 
     def on_members_changed(self, now: float) -> None:

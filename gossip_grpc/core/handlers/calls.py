@@ -98,6 +98,8 @@ class CallHandler:
         # A ready node would keep this flag forever.
         waits = reply.waits and sender != self.store.origin and not self.lifecycle.stage.ready
         self.lifecycle.joining.record_peer_waiting(call.peer.address, waits=waits)
+        if reply.joins and reply.agreed:
+            self.lifecycle.joining.record_met([sender.node_id, *reply.members])
         current = cast("Round", call.round)  # only rounds pull
         current.has_unverified, current.has_given_up = reply.has_unverified, reply.has_given_up
         if not (reply.joins or reply.has_given_up):

@@ -58,7 +58,10 @@ class RoundResponder:
         if request.wants_voters:
             reply.site_voters = self._store.promise.voters
         may_have_old_disk = request.wants_voters and sender is not None and sender.generation > 0
-        reply.members = tuple(self._store.members()) if forgotten or may_have_old_disk else ()
+        if reply.joins:
+            reply.members = sorted(self._lifecycle.joining.met_voters)
+        elif forgotten or may_have_old_disk:
+            reply.members = tuple(self._store.members())
         if request.joining_zone is not None:
             reply.site_members = self._list_site_members(request.joining_zone, sender)
         reply.waits = reply.joins and self._lifecycle.joining.expects_cluster
