@@ -12,7 +12,7 @@ UNCHECKED = "not checked yet"
 """Why an instance with a check is unhealthy before its first check."""
 
 UNCONFIRMED = "not registered again since its node restarted"
-"""Why an instance without a check is unhealthy if its node was down for longer than the registration lasts."""
+"""Why an instance without a check is unhealthy if its node may have been down for longer than its TTL or wait."""
 
 
 def is_unverified_text(cause: str) -> bool:

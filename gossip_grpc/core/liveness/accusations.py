@@ -6,7 +6,8 @@ from dataclasses import dataclass
 
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.members.phi_accrual import PhiAccrualDetector
+from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.core.members.phi_accrual import MAX_PHI, PhiAccrualDetector
 from gossip_grpc.core.model.records import Accusation, Kind, UnreachableReason
 from gossip_grpc.core.replica.store import Store
 
@@ -18,6 +19,7 @@ class AccusationWriter:
     _store: Store
     _broadcast: Broadcast
     _detector: PhiAccrualDetector
+    _membership: Membership
 
     def accuse_member(self, name: str, now: float, reason: UnreachableReason = UnreachableReason.UNSPECIFIED) -> None:
         """Accuse a member's current incarnation."""
@@ -39,4 +41,6 @@ class AccusationWriter:
     def _build_accusation(self, name: str, now: float) -> Accusation:
         record = self._store.members()[name]
         phi = round(self._detector.phi(name, now), 3) if name in self._detector.peers else 0.0
+        if (info := self._membership.member_info(name)) is not None and info.is_unverified:
+            phi = MAX_PHI  # it has been silent since before this node started, for an unknown time
         return Accusation(record.origin.generation, member_of(record).incarnation, now + self._store.wall_offset, phi)

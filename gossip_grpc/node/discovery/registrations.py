@@ -45,6 +45,7 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import fences, instances, maintenance, merge
 from gossip_grpc.node.discovery.check_urls import without_credentials
 from gossip_grpc.node.discovery.deadlines import Deadlines
+from gossip_grpc.node.discovery.downtime import bound_downtime
 from gossip_grpc.node.discovery.local_instance import (
     AWAITING_CHECK,
     AWAITING_HOLDER,
@@ -413,7 +414,7 @@ class Registrations:
         is_checked, ttl = stored.stored_is_checked or asked is not None, instance.ttl.seconds
         seconds = ttl or max(RECONNECT_GRACE_PERIOD, self._store.leases.grace.minimum_of(record))
         health = Health(instance.health == instances.HEALTHY, instance.cause, instance.cause_code)
-        if former is not None and health.is_healthy and (is_checked or former.downtime > seconds):
+        if health.is_healthy and (is_checked or bound_downtime(self._store, record, former, now) > seconds):
             health = AWAITING_CHECK if is_checked else AWAITING_HOLDER
         definition = _without_derived_fields(instance, stored.zone)
         held = self.instances[key] = LocalInstance(key, definition, health, is_local=is_local)

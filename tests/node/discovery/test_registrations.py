@@ -157,6 +157,30 @@ CASES = {
         11,
         "n1",
     ),
+    "so it is at a reinstalled node": Case(
+        "1 renew n1 web 3s; 2 crash n1; 40 restart n1", "1 n1; 32 gone; 40 n1 unhealthy; 43 gone", 45
+    ),
+    "and after the restore of an old backup": Case(
+        "1 renew n1 web 5s; 2 snapshot n1; 3 crash n1 disk; 3 crash n2; 3 crash n3; 60 restore n1; 71 restart n3",
+        "1 n1; * gone; * n1 unhealthy; * gone",
+        80,
+    ),
+    "and after a power failure, although peers that returned first have just accused the node": Case(
+        "0 disk n1 1ms; 1 renew n1 web 20s; 2 crash n1 disk; 2 crash n2 disk; 2 crash n3 disk; 90 restart n2; "
+        "90 restart n3; 100 restart n1",
+        "1 n1; * gone; 100 n1 unhealthy",
+        105,
+        "n1",
+    ),
+    "a peer that saw the crash proves a short downtime": Case(
+        "0 disk n1 1ms; 1 renew n1 web 8s; 7 renew n1 web 8s; 12 crash n1 disk; 16 restart n1", "1 n1; 24 gone", 25
+    ),
+    "also to a node without a disk": Case(
+        "1 renew n1 web 8s; 7 renew n1 web 8s; 12 crash n1; 16 restart n1", "1 n1; 24 gone", 25
+    ),
+    "and so does a graceful stop": Case(
+        "1 renew n1 web 8s; 7 renew n1 web 8s; 12 leave n1 disk; 16 restart n1", "1 n1; 24 gone", 25
+    ),
     "a restored instance waits for its call": Case(
         "1 hold n1 web w1; 2 crash n1 disk; 3 restart n1", "1 n1; 33 gone", 34
     ),
