@@ -149,22 +149,21 @@ def _temporary_file(directory: Path | None) -> Iterator[Path]:
         raise LocalError(problem, reason=Reason.DISK_FAILED) from error
 
 
-def check_directory(directory: Path, cluster: str, node_id: str) -> None:
+def check_directory(directory: Path, cluster: str, node_id: str, warn: Callable[[str], None] = lambda _: None) -> None:
     """Check that a node could use the database of a data directory. Read-only, and safe while a node is running.
 
-    A directory that this user cannot read passes, because the node may run as another user.
+    A directory that this user cannot read gets only a warning, because the node may run as another user.
 
     Raises:
         ConfigError: the node would reject the database.
     """
     if os.access(directory, os.X_OK):
-        files.check_restore_finished(directory)
+        files.check_nothing_is_missing(directory)
     database = directory / files.DATABASE
     if os.access(database, os.R_OK):
-        files.check_log_matches(database, "data_dir")
-        files.check_last_commits(database, "data_dir")
-        head = files.check_database(database, "data_dir", cluster=cluster, node_id=node_id)
-        files.check_log_present(database, "data_dir", head)
+        files.check_with_log(database, "data_dir", cluster=cluster, node_id=node_id)
+    elif os.access(database, os.F_OK) or (os.access(directory, os.F_OK) and not os.access(directory, os.X_OK)):
+        warn(f"data_dir: {directory} was not checked, because this user cannot read it; run this as the node's user")
 
 
 def restore(
@@ -269,10 +268,8 @@ def inspect(path: Path) -> DatabaseSummary:
         ConfigError: there is no database, or it cannot be read.
     """
     database = database_of(path)
-    if paths.is_dir(path):
-        files.check_log_matches(database, "DATA-DIR")
-        files.check_last_commits(database, "DATA-DIR")
-        files.check_log_present(database, "DATA-DIR", files.check_database(database, "DATA-DIR"))
+    if database.name == files.DATABASE or paths.exists(files.wal_path(database)):
+        files.check_with_log(database, "DATA-DIR")
     else:
         check_backup(database, "DATA-DIR")
     with contextlib.closing(files.connect_to_read(database)) as connection:

@@ -156,31 +156,16 @@ class Directory:
             ConfigError: the file is not this node's database, or is damaged, or the disk is failing.
         """
         try:
-            check_restore_finished(self.path)
+            check_nothing_is_missing(self.path)
             (self.path / RESTORE_MARKER).unlink(missing_ok=True)
             delete_temporaries(self.path)
             if not paths.exists(self.database):
-                if self.database.is_symlink():
-                    raise ConfigError(
-                        f"data_dir: {self.database} is a symbolic link to {self.database.readlink()}, which does not "
-                        "exist. Mount or restore the target, or remove the link to start with an empty database"
-                    )
-                log = self.log
-                if paths.exists(log):  # SQLite would read it as the log of the new database
-                    raise ConfigError(
-                        f"data_dir: {log} exists, but its {DATABASE} is missing; put the database back, or "
-                        "move the log away too"
-                    )
                 with new_database(self.database) as connection:
                     connection.execute("BEGIN")
                     schema.create_tables(connection, Head(cluster, node_id, generation))
                     connection.execute("COMMIT")
-            check_log_matches(self.database, "data_dir")
-            verify_log(self.log)
-            check_last_commits(self.database, "data_dir")
             # The node verifies the records while it loads them, which saves reading them twice.
-            head = check_database(self.database, "data_dir", cluster=cluster, node_id=node_id, records=False)
-            check_log_present(self.database, "data_dir", head)
+            head = check_with_log(self.database, "data_dir", cluster=cluster, node_id=node_id, records=False)
             _update_layout(self.database)
             connection = connect(self.database)
             with _closed_on_failure(connection):
@@ -300,14 +285,26 @@ def delete_temporaries(directory: Path) -> None:
             path.unlink()
 
 
-def check_restore_finished(directory: Path) -> None:
-    """Reject a directory whose restore has not finished, because a node would serve it as an empty cluster.
+def check_nothing_is_missing(directory: Path) -> None:
+    """Reject a directory that should have a database and has none, because a node would serve it as an empty cluster.
 
     Raises:
         NotNowError: a restore is running, or was interrupted.
+        ConfigError: the database has left a link or a log behind.
     """
-    marker = directory / RESTORE_MARKER
-    if paths.exists(marker, follow_symlinks=False) and not paths.exists(directory / DATABASE, follow_symlinks=False):
+    marker, database = directory / RESTORE_MARKER, directory / DATABASE
+    if paths.exists(database):
+        return
+    if database.is_symlink():
+        raise ConfigError(
+            f"data_dir: {database} is a symbolic link to {database.readlink()}, which does not exist. Mount or restore "
+            "the target, or remove the link to start with an empty database"
+        )
+    if paths.exists(log := wal_path(database)):  # SQLite would read it as the log of a new database
+        raise ConfigError(
+            f"data_dir: {log} exists, but its {DATABASE} is missing; put the database back, or move the log away too"
+        )
+    if paths.exists(marker, follow_symlinks=False):
         raise NotNowError(
             f"data_dir: a restore into {directory} has not finished. Wait for it, or run `gossip-grpc restore` again. "
             f"To start without the backup's data, delete {marker}"
@@ -384,6 +381,21 @@ def connect_to_read(path: Path) -> sqlite3.Connection:
     return connection
 
 
+def check_with_log(
+    database: Path, name: str, *, cluster: str | None = None, node_id: str | None = None, records: bool = True
+) -> Head:
+    """Like `check_database`, with every check of the log. Read-only, and safe while a node is running.
+
+    The start, `config check` and `inspect` all call this. `restore` makes the same checks, but can salvage the writes
+    before a damage (backup_files.py).
+    """
+    check_log_matches(database, name)
+    _check_commits(database, name)
+    head = check_database(database, name, cluster=cluster, node_id=node_id, records=records)
+    _check_log_present(database, name, head)
+    return head
+
+
 def check_log_matches(database: Path, name: str) -> None:
     """Raise ConfigError if a log has remained from another copy of a database. Safe while a node is running.
 
@@ -427,10 +439,13 @@ def has_lost_commits(database: Path) -> bool:
     return lacks_commits(wal_path(database), wal_path(database, "-shm"))
 
 
-def check_last_commits(database: Path, name: str) -> None:
-    """Raise ConfigError if a node's own database `has_lost_commits`, or its log cannot be read."""
+def _check_commits(database: Path, name: str) -> None:
+    """Raise ConfigError if a log is damaged, `has_lost_commits`, or cannot be read."""
     try:
+        verify_log(wal_path(database))
         is_damaged = has_lost_commits(database)
+    except ValueError as error:
+        raise unreadable_error(name, database, error) from error
     except OSError as error:
         raise NotNowError(f"{name}: {describe_path_error(wal_path(database), error)}") from error
     if is_damaged:
@@ -438,7 +453,7 @@ def check_last_commits(database: Path, name: str) -> None:
         raise unreadable_error(name, database, problem)
 
 
-def check_log_present(database: Path, name: str, head: Head) -> None:
+def _check_log_present(database: Path, name: str, head: Head) -> None:
     """Raise ConfigError if a killed node's database has lost its whole log. Safe while a node is running."""
     log = wal_path(database)
     try:

@@ -27,22 +27,32 @@ _SECTOR_BYTES = 512
 
 
 def verify_log(log: Path) -> None:
-    """Raise ValueError if SQLite would drop completed commits from a log. A missing log passes."""
+    """Raise ValueError if SQLite would drop completed commits from a log. A missing log passes.
+
+    Safe while a node is running: its commits can overtake a scan, but the next scan finds their frames intact.
+    """
+    if (damage := _find_damage(log)) is not None and damage == _find_damage(log):
+        raise ValueError(f"{'a commit in' if damage[1] else 'the header of'} {log.name} has a wrong checksum")
+
+
+def _find_damage(log: Path) -> tuple[bytes, int] | None:
+    """Return the header of a damaged log, and the number of its first wrong frame, which is 0 for the header."""
     if not paths.is_file(log):
-        return
+        return None
     with log.open("rb") as file:
         header = file.read(_HEADER.size)
         if len(header) < _HEADER.size or not any(header):  # a crash came before the first commit
-            return
+            return None
         page_bytes, _, *checksum = _HEADER.unpack(header)
         if page_bytes not in _PAGE_SIZES or _extend_checksum([0, 0], header[:24], header) != checksum:
-            raise ValueError(f"the header of {log.name} has a wrong checksum")
-        has_ended = has_dropped_commit = False
-        for is_intact, ends_commit in _read_frames(file, header):
+            return header, 0
+        first_wrong, has_dropped_commit = 0, False
+        for number, (is_intact, ends_commit) in enumerate(_read_frames(file, header), start=1):
             if is_intact and has_dropped_commit:
-                raise ValueError(f"a commit in {log.name} has a wrong checksum")
-            has_ended |= not is_intact
-            has_dropped_commit = has_ended and ends_commit
+                return header, first_wrong
+            first_wrong = first_wrong or (0 if is_intact else number)
+            has_dropped_commit = first_wrong > 0 and ends_commit
+    return None
 
 
 def lacks_commits(log: Path, index: Path) -> bool:

@@ -7,6 +7,7 @@ import shutil
 import sqlite3
 import time
 from contextlib import closing
+from functools import partialmethod
 from itertools import pairwise
 
 import pytest
@@ -111,6 +112,37 @@ async def test_damage_before_the_last_commit_of_a_log_is_reported(stored):
             await load(stored / "killed")
     with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
         backups.restore(stored / "killed" / files.DATABASE, stored / "new")
+    files.wal_path(stored / "killed" / files.DATABASE, "-shm").unlink(missing_ok=True)
+    with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
+        backups.check_directory(stored / "killed", "default", "a")
+    for path in (stored / "killed", stored / "killed" / files.DATABASE):
+        with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
+            backups.inspect(path)
+
+
+def test_the_check_of_a_configuration_misses_a_database_as_the_start_does(stored):
+    (database := stored / "killed" / files.DATABASE).unlink()
+    with pytest.raises(ConfigError, match=r"its state\.db is missing"):
+        backups.check_directory(stored / "killed", "default", "a")
+    database.symlink_to(stored / "unmounted")
+    with pytest.raises(ConfigError, match="which does not exist"):
+        backups.check_directory(stored / "killed", "default", "a")
+
+
+def test_commits_that_overtake_the_check_of_a_log_are_no_damage(tmp_path, monkeypatch):
+    log, commits = tmp_path / "log", list_commits_in_a_reused_log(tmp_path, 1)
+    log.write_bytes(commits[0][0])
+    read_frames = log_frames._read_frames  # noqa: SLF001  only here can a test commit at the right moment
+
+    def commit_after_the_end(file, header):
+        for is_intact, ends_commit in read_frames(file, header):
+            if not is_intact:
+                log.write_bytes(commits[-1][1])
+            yield is_intact, ends_commit
+
+    monkeypatch.setattr(log_frames, "_read_frames", commit_after_the_end)
+    monkeypatch.setattr(type(log), "open", partialmethod(type(log).open, buffering=0))
+    log_frames.verify_log(log)
 
 
 async def test_a_commit_that_a_crash_has_cut_short_is_no_damage(stored):
