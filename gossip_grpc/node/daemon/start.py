@@ -18,6 +18,7 @@ from gossip_grpc.common import input_files, parsing, paths
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.daemon.signals import capture_signals
 from gossip_grpc.process.config import load
+from gossip_grpc.process.config.loading import check_default_directory
 from gossip_grpc.process.config.node_settings import SETTINGS, Switch, defaults
 from gossip_grpc.process.config.rules import AddressList, Choice, NameList, PrefixList, Tags, expand_home
 
@@ -65,7 +66,7 @@ def start(file: str | None = None, **flags: object) -> int:
     """Run a node until it is stopped, and return the exit code."""
     read = partial(load, flags=flags, environ=os.environ, file=file, is_daemon=True)
     try:
-        loaded = read()
+        check_default_directory(loaded := read())
     except ConfigError as error:
         return report_config_errors(str(error), log_format({**flags, "file": file}))
     # This imports gRPC, which is slow, so validate the configuration first.

@@ -1,13 +1,16 @@
 """A daemon keeps its data on disk, unless it is told not to."""
 
+import socket
 from pathlib import Path
 
 import pytest
 
 from gossip_grpc import Config
 from gossip_grpc.errors import ConfigError
+from gossip_grpc.node.daemon.start import start
 from gossip_grpc.node.storage.files import Directory
 from gossip_grpc.process.config import load
+from gossip_grpc.process.config.loading import check_default_directory
 from tests.support.processes import NodeProcess
 
 
@@ -61,3 +64,24 @@ def test_a_directory_that_cannot_be_made_names_both_flags(tmp_path):
 def test_the_default_directory_is_never_outside_its_folder():
     with pytest.raises(ConfigError, match="cannot name a directory"):
         load(flags={"node_id": ".."}, environ={}, file=None, is_daemon=True)
+
+
+def test_a_renamed_host_does_not_start_empty_beside_its_data(tmp_path, monkeypatch, capsys):
+    def check(host, **flags):
+        monkeypatch.setattr(socket, "gethostname", lambda: host)
+        check_default_directory(load(flags=flags, environ={}, file=None, is_daemon=True))
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.delenv("DEFAULT_GOSSIP_IN_MEMORY")
+    check("old")
+    (directory := Directory(tmp_path / "gossip-data" / "old")).lock()
+    directory.open("default", "old", 1).close()
+    directory.unlock()
+    check("old")
+    for flags in {"node_id": "old"}, {"node_id": "new"}, {"data_dir": "gossip-data/new"}, {"in_memory": "on"}:
+        check("new", **flags)
+    with pytest.raises(ConfigError, match=r"has the data of .*old.*--node-id"):
+        check("new")
+    monkeypatch.setattr("gossip_grpc.node.daemon.process.run", lambda *_: pytest.fail("the node has started"))
+    assert start() == 2
+    assert "--node-id new" in capsys.readouterr().err
