@@ -19,6 +19,7 @@ from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 
+from gossip_grpc.errors import ConfigError
 from gossip_grpc.process.security.client_certificates import (
     UNREADABLE,
     list_alternative_names,
@@ -29,6 +30,7 @@ from gossip_grpc.process.security.client_certificates import (
 MAX_CHAIN_LENGTH = 16
 
 _CLIENT_KINDS = x509.DNSName, x509.UniformResourceIdentifier
+_NO_NAME_PERMITTED = x509.NameConstraints([x509.RFC822Name("invalid")], None)  # no caller has a name of this kind
 _URI_HOST = re.compile(r"[^:]*://(?:[^/?#]*@)?([^:/?#]*)")
 
 
@@ -125,20 +127,35 @@ def _list_family(ancestor: x509.Certificate, trusted: Sequence[x509.Certificate]
 
 
 def _read_constraints(certificate: x509.Certificate) -> x509.NameConstraints | None:
-    with suppress(*UNREADABLE):
-        found: x509.NameConstraints = read_extensions(certificate)[x509.NameConstraints]
-        if found.permitted_subtrees or any(isinstance(each, _CLIENT_KINDS) for each in found.excluded_subtrees or ()):
-            return found
-    return None
+    try:
+        found: x509.NameConstraints | None = read_extensions(certificate).get(x509.NameConstraints)
+    except UNREADABLE:
+        return _NO_NAME_PERMITTED
+    if found is None or found.permitted_subtrees:
+        return found
+    return found if any(isinstance(each, _CLIENT_KINDS) for each in found.excluded_subtrees or ()) else None
+
+
+def check_authorities(authorities: bytes, path: str) -> None:
+    """Raise ConfigError if a trusted certificate is unreadable, because its limits would be unknown."""
+    for number, each in enumerate(x509.load_pem_x509_certificates(authorities) if authorities else (), start=1):
+        try:
+            read_extensions(each)
+            list_common_names(each)
+        except UNREADABLE as error:
+            raise ConfigError(
+                f"{path}: certificate {number} has an unreadable name or extension ({error}), so the node cannot tell "
+                "what it may issue. Issue it again, with name constraints such as DNS:team.example or "
+                "IP:10.1.0.0/255.255.0.0, or remove it"
+            ) from None
 
 
 def list_issuer_names(authorities: bytes) -> list[str]:
     """Return the names by which an access file knows the trusted certificates that can issue others."""
     names = []
     for each in _parse_authorities(authorities):
-        with suppress(*UNREADABLE):
-            dns_names, uris = list_alternative_names(each)
-            names += ([*dns_names, *uris] or list_common_names(each)) if _is_ca(each) is not False else []
+        dns_names, uris = list_alternative_names(each)
+        names += ([*dns_names, *uris] or list_common_names(each)) if _is_ca(each) is not False else []
     return names
 
 

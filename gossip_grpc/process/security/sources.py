@@ -355,7 +355,7 @@ def _read_certificates(path: str) -> list[x509.Certificate]:
         found: list[x509.Certificate] = x509.load_pem_x509_certificates(
             input_files.read_text(path, errors="replace").encode()
         )
-    except ValueError:
+    except ValueError, x509.InvalidVersion:
         raise ConfigError(f"{path}: contains no certificate; expected a PEM file in UTF-8") from None
     return found
 

@@ -294,6 +294,34 @@ async def test_name_constraints_apply_below_an_intermediate_in_the_ca_file(engin
     assert admitted == allowed
 
 
+def constrain_unreadably(name: bytes):
+    """TLS libraries accept such name constraints, and `cryptography` does not."""
+    for tag in b"\x30\xa0\x30":
+        name = bytes([tag, len(name)]) + name
+    return issue(ROOT, IS_CA, x509.UnrecognizedExtension(x509.NameConstraints.oid, name), name="CN=team")
+
+
+@pytest.mark.parametrize("port", ["client", "peer"])
+@pytest.mark.parametrize(
+    "name", [b"\x82\x09*.example", b"\x87\x08\x0a\1\0\1\xff\xff\0\0"], ids=["wildcard", "host bits"]
+)
+def test_a_ca_with_unreadable_constraints_is_rejected_at_a_reload_and_a_start(tmp_path, name, port):
+    (ca := tmp_path / "ca.crt").write_bytes(ROOT.pem)
+    cert, key = issue(ROOT, names("node", "n1.node")).save(tmp_path / "node.crt")
+    files = {f"{port}_tls_ca": str(ca), f"{port}_tls_cert": cert, f"{port}_tls_key": key}
+    settings = config(**files, **{"peer_tls_name": "node"} if port == "peer" else {})
+    loaded = certificates.Certificates(settings)
+    watched = loaded.peers if port == "peer" else loaded.clients
+
+    ca.write_bytes(ROOT.pem + (unreadable := constrain_unreadably(name)).pem)
+    assert "certificate 2 has an unreadable" in reload_together([watched])[1][watched]
+    assert watched.current.authorities == ROOT.pem
+    with pytest.raises(ConfigError, match="certificate 2 has an unreadable"):
+        certificates.Certificates(settings)
+    [limit] = chains.list_constraints(ROOT.pem, issue(unreadable).pem, unreadable.pem)  # if only the caller sends it
+    assert not any(chains.permits_name(limit, name) for name in ("a.example", "invalid", "id://invalid/admin"))
+
+
 @pytest.mark.parametrize("changed", [["ca"], ["access"], ["ca", "access"]], ids="+".join)
 def test_a_pinned_client_that_can_issue_certificates_is_rejected_at_a_reload_and_a_start(tmp_path, changed):
     files = {"ca": tmp_path / "ca.crt", "access": tmp_path / "access.toml"}

@@ -54,7 +54,11 @@ class Certificates:
         peer_names = config.peer_tls_name, f"{config.node_id}.{config.peer_tls_name}"
         for watched, names in (self.peers, peer_names), (self.clients, ()):
             if watched is not None and isinstance(watched.source, CertificateFiles):
-                watched.checks.append(partial(_check_renewal, watched, names))
+                _check_authorities(watched.source.ca, watched.current)
+                watched.checks += [
+                    partial(_check_authorities, watched.source.ca),
+                    partial(_check_renewal, watched, names),
+                ]
                 self._log_flaws(watched, names)
         if config.client_tls_ca and self.clients is not None and self.access is not None:
             _guard_pinned_certificates(self.clients, self.access)
@@ -131,6 +135,12 @@ class Certificates:
         text = f"none for {' and '.join(plain)}: any caller is accepted" if plain else "TLS"
         text += "; the socket's permissions for clients" if self._socket else ""
         return f"{text}; permissions from {self.access.source.files[0]}" if self.access else text
+
+
+def _check_authorities(path: str, credentials: Credentials) -> None:
+    from gossip_grpc.process.security.chains import check_authorities  # noqa: PLC0415  cryptography is slow to import
+
+    check_authorities(credentials.authorities, path)
 
 
 def _guard_pinned_certificates(clients: ReloadingCredentials, access: ReloadingValue[AccessList]) -> None:
