@@ -26,6 +26,7 @@ from gossip_grpc.node.storage.backup_files import (
     open_backup,
     unpack_stream,
 )
+from gossip_grpc.node.storage.live_rows import copy_rows, without_superseded_value
 from gossip_grpc.node.storage.log_marker import COPIED_SCHEMA_VERSION, remove_log_marker
 from gossip_grpc.node.storage.record_rows import insert_records
 from gossip_grpc.node.storage.restore_marker import claim_directory
@@ -69,12 +70,8 @@ def copy_database(source: Path) -> Path:
         LocalError: the copy cannot be written, or is damaged.
     """
     with _temporary_file(_choose_copy_directory(source)) as target:
-        with (
-            contextlib.closing(sqlite3.connect(source, isolation_level=None, timeout=10)) as original,
-            contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy,
-        ):
-            original.backup(copy)  # in one step, since a commit between steps would restart the backup
-            files.set_journal_mode(copy, "delete")  # a single file, without a write-ahead log
+        with contextlib.closing(sqlite3.connect(target, isolation_level=None, timeout=10)) as copy:
+            copy_rows(source, copy)
             remove_log_marker(copy)
         _verify_copy(target)
         return target
@@ -111,7 +108,8 @@ def write_snapshot(cluster: str, changes: DiskChanges, wall_offset: float) -> Pa
         origins = OriginTable(connection)
         for origin, state in changes.origins.items():
             origins.write(origin, state)
-        insert_records(connection, origins, changes.stored, ClockOffsets(wall_offset, -changes.now))
+        stored = map(without_superseded_value, changes.stored)
+        insert_records(connection, origins, stored, ClockOffsets(wall_offset, -changes.now))
         connection.execute("COMMIT")
         return target
 

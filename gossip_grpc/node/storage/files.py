@@ -340,6 +340,7 @@ def connect(path: Path) -> sqlite3.Connection:
         set_journal_mode(connection, "wal")
         connection.execute("PRAGMA synchronous = FULL")
         connection.execute("PRAGMA fullfsync = ON")  # flushes the drive's cache on macOS, and has no effect elsewhere
+        connection.execute("PRAGMA secure_delete = ON")  # or free pages would keep deleted values
         # A statement with many rows has a journal of its own, and a container may have no directory for that file.
         connection.execute("PRAGMA temp_store = MEMORY")
     return connection
@@ -445,7 +446,8 @@ def _check_commits(database: Path, name: str) -> None:
         verify_log(wal_path(database))
         is_damaged = has_lost_commits(database)
     except ValueError as error:
-        raise unreadable_error(name, database, error) from error
+        problem = f"{error}; `gossip-grpc restore --without-log` can copy the earlier writes"
+        raise unreadable_error(name, database, problem) from error
     except OSError as error:
         raise NotNowError(f"{name}: {describe_path_error(wal_path(database), error)}") from error
     if is_damaged:
