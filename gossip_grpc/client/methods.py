@@ -4,8 +4,9 @@ from __future__ import annotations
 
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from contextlib import aclosing, closing, suppress
+from copy import copy
 from dataclasses import replace
-from functools import wraps
+from functools import partial, wraps
 from inspect import Parameter, Signature, signature
 from typing import Any, Concatenate, cast
 
@@ -31,6 +32,15 @@ class MethodGroup:
         for name, method in vars(cls).items():
             if hasattr(method, "__wrapped__"):
                 method.__name__, method.__qualname__ = name, f"{cls.__qualname__}.{name}"
+
+
+def reroute_calls[Group](group: Group, execute: Callable[[Any, ClientCall[Any]], Any]) -> Group:
+    """Return a copy of a group whose calls go to `execute(run, call)`. It shares the mirrors and queues of updates."""
+    view: Any = copy(group)
+    for name in vars(group).keys() & vars(type(group)).keys():
+        delattr(view, name)  # an embedded node's shortcuts are bound to the original, and would bypass `execute`
+    view.run = partial(execute, view.run)
+    return cast("Group", view)
 
 
 def unary_method[**P, T](operation: Callable[P, ClientCall[T]]) -> Callable[Concatenate[CallRunner, P], T]:

@@ -2,16 +2,15 @@
 
 from __future__ import annotations
 
-from copy import copy
 from dataclasses import replace
-from typing import Any, NoReturn
+from typing import NoReturn
 
 from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.client.groups import AsyncDataGroups, DataGroups
-from gossip_grpc.client.methods import MethodGroup, async_unary_method, unary_method
+from gossip_grpc.client.methods import MethodGroup, async_unary_method, reroute_calls, unary_method
 from gossip_grpc.client.operations import copies
-from gossip_grpc.client.own_writes import Receipt
-from gossip_grpc.client.transport.retries import is_provable_write
+from gossip_grpc.client.receipts import Receipt
+from gossip_grpc.client.schema import is_provable_write
 from gossip_grpc.errors import InvalidArgumentError, Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest as _WaitRequest
 
@@ -27,7 +26,7 @@ class ReceiptView(_BaseView):
     """A view of a client for one request of your service, from `client.with_receipt()`.
 
     Its `wait_for_copies` waits for the writes of this view, in whichever threads they were made. If one of them is
-    lost, every wait fails, so repeat the writes with a new view. A view needs no closing.
+    lost or has an unknown outcome, every wait fails, so repeat the writes with a new view. A view needs no closing.
     """
 
     wait_for_copies = unary_method(copies.wait_for_copies)
@@ -52,7 +51,7 @@ class AsyncReceiptView(_BaseView):
     """A view of an asyncio client for one request of your service, from `client.with_receipt()`.
 
     Its `wait_for_copies` waits for the writes of this view, in whichever tasks they were made. If one of them is
-    lost, every wait fails, so repeat the writes with a new view. A view needs no closing.
+    lost or has an unknown outcome, every wait fails, so repeat the writes with a new view. A view needs no closing.
     """
 
     wait_for_copies = async_unary_method(copies.wait_for_copies)
@@ -86,11 +85,4 @@ def _bind[T](call: ClientCall[T], receipt: Receipt) -> ClientCall[T]:
 
 
 def _add_receipt[Group](group: Group, receipt: Receipt) -> Group:
-    """Return a copy of a group of methods, which shares its mirrors and its queues of updates."""
-    view: Any = copy(group)
-    for name in vars(group).keys() & vars(type(group)).keys():
-        delattr(view, name)  # an embedded node's shortcuts are bound to the original, and would bypass the receipt
-    run = view.run
-    view.run = lambda call: run(_bind(call, receipt))
-    result: Group = view
-    return result
+    return reroute_calls(group, lambda run, call: run(_bind(call, receipt)))

@@ -1,14 +1,7 @@
 """The record of a client's writes stays small, and loses no write that a wait must prove."""
 
-import asyncio
-import gc
-from concurrent.futures import ThreadPoolExecutor
-
-import pytest
-
-from gossip_grpc import InvalidArgumentError
 from gossip_grpc.client import Dot, Origin, Session
-from gossip_grpc.client.own_writes import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, OwnWrites, Receipt
+from gossip_grpc.client.receipts import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, Receipt
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesRequest
 
@@ -26,50 +19,17 @@ def list_sequences(own):
 
 
 def test_the_last_write_before_a_crash_stays_exact_however_many_follow():
-    own = OwnWrites()
+    own = Receipt()
     write(own, *range(1, 500), *range(100_001, 101_000))
     assert list_sequences(own) == ([499, 100_999], [100_999])
 
 
 def test_the_token_is_bounded_and_still_covers_the_oldest_writes():
-    own = OwnWrites()
+    own = Receipt()
     write(own, *range(2, 1000 * SEQUENCE_BLOCK, SEQUENCE_BLOCK))
     dots, (end,) = list_sequences(own)
     assert len(dots) == MAX_BLOCKS
     assert end >= dots[0]
-
-
-def test_a_reported_loss_stays_until_the_next_write_without_a_receipt():
-    own = OwnWrites()
-    write(own, 5)
-    own.on_loss_reported("a/1:5")
-    own.add(Session())  # a write that has changed nothing
-    own.add(Session(1, (Dot(NODE, 100_001),)), Receipt())
-    assert list_sequences(own) == ([5, 100_001], [])
-    write(own, 100_002)
-    assert list_sequences(own) == ([100_001, 100_002], [])
-
-
-def test_only_the_main_thread_may_wait_even_if_another_has_created_the_client():
-    with ThreadPoolExecutor(1) as pool:
-        own = pool.submit(OwnWrites).result()
-        for _ in range(2):
-            with pytest.raises(InvalidArgumentError, match="with_receipt"):
-                pool.submit(own.claim_waits).result()
-            own.claim_waits()
-
-
-async def test_only_the_first_task_that_waits_may_do_so_even_after_it_has_ended():
-    async def wait_twice():
-        own.claim_waits()
-        own.claim_waits()
-
-    own = OwnWrites()
-    await asyncio.create_task(wait_twice())
-    gc.collect()
-    own.clear()
-    with pytest.raises(InvalidArgumentError, match="with_receipt"):
-        own.claim_waits()
 
 
 def publish(own, *ranges):
@@ -82,7 +42,7 @@ def list_events(own):
 
 
 def test_events_stay_exact_up_to_a_limit_and_then_keep_their_widest_gaps():
-    own = OwnWrites()
+    own = Receipt()
     publish(own, (1, 2), (3, 5), (1000, 1000))
     assert list_events(own) == [(1, 5), (1000, 1000)]
     publish(own, *((one, one) for one in range(1002, 3000, 2)))
@@ -93,7 +53,7 @@ def test_events_stay_exact_up_to_a_limit_and_then_keep_their_widest_gaps():
 
 def start_wait(own, **demand):
     request = ClusterServiceWaitForCopiesRequest(**demand)
-    request.session.MergeFromString(own.unconfirmed.select(request, own.build_token(Session())).to_bytes())
+    request.session.MergeFromString(own.select_token(request, Session()).to_bytes())
     return request
 
 
@@ -102,22 +62,22 @@ def list_awaited(own, **demand):
 
 
 def test_a_wait_confirms_only_the_events_that_it_has_sent_and_only_for_its_demand():
-    own = OwnWrites()
+    own = Receipt()
     publish(own, (1, 2), (6, 9))
     wait = start_wait(own)
     publish(own, (3, 5), (10, 10))  # the first was in flight in another thread
     assert list_awaited(own) == [(1, 10)]
-    own.unconfirmed.on_confirmed(wait)
+    own.on_confirmed(wait)
     assert list_awaited(own) == list_awaited(own, nodes=1) == [(3, 5), (10, 10)]
     for demand in ({"nodes": 2}, {"other_site": True}, {"zone": "office"}, {"durability": 2}):
         assert list_awaited(own, **demand) == [(1, 10)]
 
 
 def test_the_confirmations_of_too_many_demands_are_not_remembered():
-    own = OwnWrites()
+    own = Receipt()
     publish(own, (1, 2))
     for nodes in range(1, MAX_DEMANDS + 2):
-        own.unconfirmed.on_confirmed(start_wait(own, nodes=nodes))
+        own.on_confirmed(start_wait(own, nodes=nodes))
     assert (list_awaited(own, nodes=MAX_DEMANDS), list_awaited(own, nodes=MAX_DEMANDS + 1)) == ([], [(1, 2)])
 
 
@@ -127,7 +87,7 @@ def publish_at_new_origins(own, runs):
 
 
 def test_a_wait_has_every_unconfirmed_event_or_a_full_list():
-    own = OwnWrites()
+    own = Receipt()
     publish(own, *((one, one) for one in range(1, 300, 2)))
     publish_at_new_origins(own, range(1, MAX_ENTRIES - 1))
     awaited = list_awaited(own)
@@ -137,21 +97,10 @@ def test_a_wait_has_every_unconfirmed_event_or_a_full_list():
 
 
 def test_confirmed_events_neither_fill_the_list_nor_displace_those_of_the_first_origin():
-    own = OwnWrites()
+    own = Receipt()
     publish(own, (1, 1))
     publish_at_new_origins(own, range(1, MAX_ENTRIES - 1))
-    own.unconfirmed.on_confirmed(start_wait(own))
+    own.on_confirmed(start_wait(own))
     publish(own, (2, 2))
     publish_at_new_origins(own, range(MAX_ENTRIES, MAX_ENTRIES + 3))
     assert list_awaited(own) == [(2, 2), (1, 1), (1, 1), (1, 1)]
-
-
-def test_a_loss_of_events_releases_only_those_and_a_lost_write_also_the_events_before_it():
-    own = OwnWrites()
-    publish(own, (1, 9))
-    own.on_loss_reported("a/1:events:4-9,b/1:events:1-9")
-    publish(own, (20, 20))
-    assert (list_events(own), list_sequences(own)[0]) == ([(1, 3), (20, 20)], [9, 20])
-    own.on_loss_reported("a/1:9")
-    write(own, 30)
-    assert list_events(own) == [(20, 20)]

@@ -230,7 +230,7 @@ class CopyWait:
             named = ",".join(map(str, lost[:MAX_NAMED_COPIES]))
             raise LostError(
                 f"events that this wait covers are lost: the call needs {self._wanted.describe()}, but they expired or "
-                f"their node restarted before {names[0]} received them. Publish them again before you wait again",
+                f"their node restarted before {names[0]} received them. Publish them again",
                 metadata={"lost": named, "lost_count": str(len(lost))},
             )
 

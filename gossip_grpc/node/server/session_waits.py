@@ -131,7 +131,7 @@ class SessionWaits:
         if lost := [*list_lost_prefixes(session, self._store.coverage), *lost]:
             raise LostError(
                 f"the writes {_format_writes(lost)} were lost with their node, and no running member has a copy; make "
-                "those writes again before you wait again",
+                "those writes again",
                 metadata={"lost": ",".join(lost[:MAX_NAMED_WRITES]), "lost_count": str(len(lost))},
             )
 
