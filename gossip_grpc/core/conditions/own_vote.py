@@ -4,15 +4,8 @@ from __future__ import annotations
 
 from gossip_grpc.core.conditions.promises import list_kept_generations
 from gossip_grpc.core.conditions.site_voters import VoterRules
-from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.node.lifecycle import Lifecycle
-from gossip_grpc.core.replica.compatibility import (
-    holds_groups,
-    mark_abstains,
-    mark_earlier_generations,
-    mark_list,
-    release_of,
-)
+from gossip_grpc.core.replica.compatibility import mark_abstains, mark_earlier_generations, mark_list
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.settings import EngineSettings
 
@@ -32,7 +25,6 @@ class OwnVote:
         self._prefixes = settings.conditional_prefixes
         self._has_join = settings.has_join
         self._has_given_up_vote = False
-        self._has_seen_other_release = False
         self._apply_settings()
         lifecycle.member = mark_earlier_generations(lifecycle.member, list_kept_generations(store))
 
@@ -61,20 +53,10 @@ class OwnVote:
         was_listed = own in self._rules.initial_voters and not lifecycle.member.is_standalone
         lifecycle.has_lost_promise |= is_listed and not was_listed and not promise.ceiling
         has_vote = is_listed or is_former or is_standalone
-        member = mark_abstains(lifecycle.member, is_set=holds_groups(lifecycle.member) and not has_vote)
+        member = mark_abstains(lifecycle.member, is_set=not has_vote)
         prefixes = self._prefixes if is_listed or (is_former and not is_standalone) else ()
         lifecycle.member = mark_list(member, self.listed)._replace(
             is_standalone=is_standalone, conditional_prefixes=prefixes
         )
         lifecycle.joining.set_voters(self.listed, own, self._store.members())
         self._rules.set_list(frozenset([own]) if is_standalone else self.listed)
-
-    def on_members_changed(self, now: float) -> None:
-        """Announce the record again after an upgrade, because the last release drops new fields when it relays them."""
-        own = self._lifecycle.member
-        if own.is_standalone or own.conditional_prefixes:
-            members = map(member_of, self._store.members().values())
-            is_mixed = any(release_of(member) != release_of(own) and not member.left for member in members)
-            if self._has_seen_other_release and not is_mixed:
-                self._lifecycle.announce_again(now)
-            self._has_seen_other_release = is_mixed

@@ -47,6 +47,10 @@ class SiteKeys:
             }
         return self._overlaps
 
+    def is_decided(self, key: str) -> bool:
+        """Whether this site alone decides a key."""
+        return key.startswith(self.prefixes) and not key.startswith(tuple(self.overlaps))
+
     def check_keys(self, keys: Iterable[str]) -> None:
         """Reject the keys of a change unless this site alone decides all of them.
 

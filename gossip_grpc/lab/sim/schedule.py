@@ -222,7 +222,7 @@ class Action(NamedTuple):
     | wait-for-copies             | (node,)          | (client, number of members)                      |
     | retire                      | (node,)          | (seconds of the timeout,)                        |
     | update, create              | (node,)          | (must succeed: a bool, key, ...)                 |
-    | lock                        | (node,)          | (name, seconds)                                  |
+    | lock                        | (node,)          | (name, seconds, limit, option)                   |
     | declare, reload, resolve    | (node, ...)      | ()                                               |
     | claim, move                 | (node,)          | (zone,)                                          |
     | readdress, forget-absent    | (node,)          | ()                                               |
@@ -782,11 +782,15 @@ def _read_conditional(parser: _ScenarioParser) -> _Read:
 
 def _read_hold(parser: _ScenarioParser) -> _Read:
     node, name = parser.take_node(), parser.take_text("the name of a lock")
-    return (node,), (name, parser.take_value("a duration", spelling.read_duration))
+    seconds = parser.take_value("a duration", spelling.read_duration)
+    limit = parser.take_value("a limit", int) if parser.accept_keyword("limit") else 1
+    return (node,), (name, seconds, limit, next(filter(parser.accept_keyword, ("try", "cancel")), ""))
 
 
 def _write_hold(action: Action) -> Iterable[str]:
-    return *action.nodes, action.args[0], spelling.write_duration(action.args[1])
+    name, seconds, limit, option = action.args
+    words = [*action.nodes, name, spelling.write_duration(seconds), *["limit", str(limit)] * (limit != 1), option]
+    return filter(None, words)
 
 
 def _write_conditional(action: Action) -> Iterable[str]:

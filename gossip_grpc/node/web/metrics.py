@@ -28,6 +28,7 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.utils import floatToGoString
 
 from gossip_grpc.common.responses import DEPARTED_SECONDS
+from gossip_grpc.core.conditions.locks import decode_hold, parse_hold_key
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.members.membership import MemberState
@@ -35,7 +36,7 @@ from gossip_grpc.node.discovery.maintenance import read_orders
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
-from gossip_grpc.node.server.servicers.locks import iter_holds
+from gossip_grpc.node.server.servicers.locks import iter_hold_records
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.node_settings import SETTINGS
 from gossip_grpc.version import __version__
@@ -266,7 +267,8 @@ class _NodeCollector:
         return has_tls or bool(config.access_file) or addresses.is_socket(config.client_listen)
 
     def _lock_metrics(self) -> Iterator[Metric]:
-        holds = iter_holds(self._node.engine.store, self._node.driver.now())
+        records = iter_hold_records(self._node.engine.store, self._node.driver.now())
+        holds = ((parse_hold_key(record.slot)[0], decode_hold(record)) for record in records)
         text = "The locks that a client holds, for the first ones by name. A secured node leaves `name` empty."
         held = GaugeMetricFamily("gossip_lock_held", text, labels=["name", "client"])
         is_secured = self._is_secured()

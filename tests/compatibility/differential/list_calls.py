@@ -213,6 +213,16 @@ def join_seeds(trial):
 
 TWO_TAGS = {"role": "web", "tier": "none"}
 
+
+def renew_locks(trial):
+    first, second = (trial.call("LockService.Lock", name=key, holder="one").hold for key in trial.keys)
+    more = {"more_names": trial.pick([second.name, "unheld"]), "more_tokens": trial.pick([second.token, 1])}
+    failed = trial.call("LockService.Lock", name=first.name, token=first.token, **more).renewals.failed_tokens
+    for hold in first, second:
+        trial.call("LockService.Unlock", name=hold.name, token=hold.token)
+    return list(failed)
+
+
 SCENARIOS = {
     "KeyValueServicePutManyRequest.entries": lambda trial: put_keys(trial, "KeyValueService.PutMany", "entries"),
     "KeyValueServiceApplyRequest.puts": lambda trial: put_keys(trial, "KeyValueService.Apply", "puts"),
@@ -224,6 +234,8 @@ SCENARIOS = {
     "KeyValueServiceDeleteManyRequest.entries": lambda trial: delete_keys(
         trial, "KeyValueService.DeleteMany", "entries", [{"key": key} for key in trial.keys]
     ),
+    "LockServiceLockRequest.more_names": renew_locks,
+    "LockServiceLockRequest.more_tokens": renew_locks,
     "SetServiceAddRequest.elements": lambda trial: change_set(trial, "Add"),
     "SetServiceAddEphemeralRequest.elements": lambda trial: change_set(trial, "AddEphemeral", ttl="3600s"),
     "SetServiceContainsRequest.elements": find_elements,

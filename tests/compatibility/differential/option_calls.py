@@ -271,6 +271,10 @@ def use_new_fields(node):
         node.call("DiscoveryService.Hold", "under a hold", 1, registration=leader)
         node.call("LockService.Unlock", **hold)
         node.call("LockService.Unlock", "by its holder", name="new/other", holder="one")
+        for holder in "one", "two", "three":
+            waiting = {"wait": "0.1s", "age": "1s", "keep_place": True}
+            node.call("LockService.Lock", f"shared by {holder}", name="new/shared", holder=holder, limit=2, **waiting)
+        node.call("LockService.GetLock", "shared", name="new/shared", after_count=1, wait="1s")
     session = {"dots": [MessageToDict(found.entry.dot)]} if found else {}
     node.call("KeyValueService.GetMany", keys=["new/expiry"], linearizable=True, session=session)
     events = [{"origin": {"node_id": node.node_id, "generation": 1}, "first": 1, "last": 1}]

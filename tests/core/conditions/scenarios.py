@@ -3,6 +3,7 @@
 import pytest
 
 from gossip_grpc.core.conditions.changes import Change, Decision
+from gossip_grpc.core.conditions.locks import Hold, LockAction, LockRequest
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError
@@ -13,6 +14,7 @@ from gossip_grpc.node.server.diagnostics.conditions import list_condition_proble
 A, B = Origin("a", 1), Origin("b", 1)
 DECLARED = "cluster 3 declared=on"
 DISKS = "; ".join(f"at 0s disk n{number} 2ms" for number in (1, 2, 3))
+SITE = f"{DECLARED}; {DISKS}"
 
 
 def play(text, until):
@@ -44,6 +46,12 @@ def wait_for_change_of_voters(world, name):
     wait_until(world, lambda: world.hosts[name].store.promise.voters.former)
 
 
+def wait_for_held_group(world, names=("n2", "n3")):
+    """Return the first of these voters that holds a group's records. The member asks only a quorum."""
+    wait_until(world, lambda: any(world.hosts[name].store.promise.held.records for name in names))
+    return next(name for name in names if world.hosts[name].store.promise.held.records)
+
+
 def list_warnings(world):
     return [notice.event for _, _, notice in world.notices]
 
@@ -57,6 +65,22 @@ def decide(world, name, change, seconds=5.0, client=""):
     finally:
         world.pump(host)
     return decision
+
+
+def request_lock(world, action, hold, *, name="job", node="n1", settles=True, **options):
+    """Make a call for a lock at the deciding member. If it `settles`, wait for a group."""
+    change = Change([], [], [], locks=(LockRequest(name, action, hold, **options),))
+    decision = decide(world, node, change, 5.0 + change.wait)
+    world.run_until(world.now + 0.1 * settles)
+    return decision
+
+
+def acquire(world, holder, *, ttl=9_000, limit=1, **options):
+    return request_lock(world, LockAction.ACQUIRE, Hold(0, ttl, holder, limit=limit), **options)
+
+
+def release(world, granted):
+    return request_lock(world, LockAction.RELEASE, Hold(granted.hold.token), name=granted.change.lock.name)
 
 
 def act(world, lines):

@@ -19,6 +19,7 @@ from tests.core.conditions.scenarios import (
     deciding_members,
     finish,
     play,
+    wait_for_held_group,
     wait_until,
 )
 
@@ -73,8 +74,7 @@ def test_a_successor_completes_an_acknowledged_group_under_its_write_id_without_
 def test_a_group_that_is_completed_late_does_not_revive_a_purged_value():
     world = start_site("retention=3s")
     decide(world, "n1", creation("name"))
-    wait_until(world, lambda: world.hosts["n3"].store.promise.held.records)
-    held = world.hosts["n3"].store.promise.held
+    held = world.hosts[wait_for_held_group(world)].store.promise.held
     world.run_until(3.0)
     act(world, "n1 delete name")
     world.run_until(20.0)

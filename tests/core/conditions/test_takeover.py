@@ -7,7 +7,16 @@ from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.errors import Reason
 from gossip_grpc.lab.sim.conditions.calls import SimulatedCall
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
-from tests.core.conditions.scenarios import DECLARED, DISKS, act, deciding_members, finish, play, wait_until
+from tests.core.conditions.scenarios import (
+    DECLARED,
+    DISKS,
+    act,
+    deciding_members,
+    finish,
+    play,
+    wait_for_held_group,
+    wait_until,
+)
 
 WARM = "at 1900ms update n1 list"
 
@@ -30,7 +39,7 @@ def test_a_create_is_not_offered_twice_because_its_condition_could_hold_again():
 
 def test_a_call_does_not_take_its_own_first_attempt_for_a_conflict():
     world = play(f"{DECLARED}; {DISKS}; {WARM}; at 2s update n2 list; at 9s resume n1", 2.0)
-    wait_until(world, lambda: world.hosts["n2"].store.promise.held.records)
+    wait_for_held_group(world)
     act(world, "pause n1")
     assert finish(world, 15.0) == [ACKNOWLEDGED, Reason.OUTCOME_UNKNOWN]
     assert world.hosts["n3"].store.registers.get("list").content == "t0 t1"

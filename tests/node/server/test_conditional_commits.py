@@ -77,7 +77,8 @@ async def test_a_write_that_the_voters_only_hold_is_not_reported_as_lost(tmp_pat
         async with AsyncClient(deciding.client_address) as client:
             await client.kv.create("second", "1")
             session = client.session
-        await until(lambda: all(node.engine.store.promise.held.records for node in others))
+        others.sort(key=lambda node: node.engine.store.promise.held.position)  # only one of them need be asked
+        assert others[1].engine.store.promise.held.records
         for node in others:
             node.engine.conditions.proposer.is_chosen = lambda _: False  # the successor needs some time
         deciding.failure = "killed"  # so that it does not announce a leave

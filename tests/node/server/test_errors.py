@@ -326,7 +326,6 @@ async def _(bench: Bench) -> Told:
         raise OutcomeUnknownError("closed")
 
     bench.monkeypatch.setattr(bench.node.engine.conditions, "route_call", lambda: "other")
-    bench.monkeypatch.setattr(bench.node.engine.conditions, "check_member", lambda _: None)
     bench.monkeypatch.setattr(bench.node.driver.members, "call", break_off)
     return await bench.fail(APPLY, CREATE)
 

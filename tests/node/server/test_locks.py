@@ -3,6 +3,7 @@
 import asyncio
 import threading
 from contextlib import AsyncExitStack
+from dataclasses import replace
 
 import grpc
 import pytest
@@ -64,7 +65,7 @@ async def test_other_clients_see_who_holds_a_lock_and_cannot_take_it(nodes):
         assert not caught.value.may_have_taken_effect
         seen = await nodes[2].get_lock("jobs/report")
         assert (seen.token, seen.value, seen.ttl) == (hold.token, "10.0.0.1:80", 5)
-        assert (await nodes[2].locks("jobs/"), await nodes[2].locks("other/")) == ([seen], [])
+        assert (await nodes[2].locks("jobs/"), await nodes[2].locks("other/")) == ([replace(seen, waiters=0)], [])
         assert [entry async for entry in nodes[2].kv.list()] == []
         for call in (nodes[2].kv.get, nodes[2].kv.delete):
             with pytest.raises(InvalidArgumentError):
@@ -369,7 +370,7 @@ async def test_a_failed_release_is_repeated_long_before_the_ttl_ends(nodes, monk
             assert not failures
 
 
-async def test_a_waiter_is_woken_by_the_release(monkeypatch):
+async def test_a_follower_is_woken_by_the_release(monkeypatch):
     monkeypatch.setattr(locks, "RECHECK_INTERVAL", 2 * DEADLINE)
     async with Node(config()) as node, asyncio.timeout(DEADLINE):
         async with node.lock("job", ttl=60) as hold:
@@ -378,30 +379,6 @@ async def test_a_waiter_is_woken_by_the_release(monkeypatch):
             released_at = asyncio.get_running_loop().time()
         assert await waiting is None
         assert asyncio.get_running_loop().time() < released_at + 30
-
-
-async def test_a_deciding_member_of_the_last_release_is_an_outage_and_not_a_bad_request(nodes, monkeypatch):
-    async def decide_without_new_fields(self, request, context):
-        for name in ("lock", "unlock", "reads"):
-            request.ClearField(name)
-        for condition in request.request.conditions:
-            condition.ClearField("hold")
-        return await decide_for_peer(self, request, context)
-
-    decide_for_peer = forwarding.ConditionalWrites.decide_for_peer
-    async with nodes[0].lock("job", ttl=60) as hold:
-        deciding = (await nodes[0].status()).deciding_member
-        called = next(node for node in nodes if node.config.node_id != deciding)
-        async with AsyncClient(called.client_address, timeout=2) as client:
-            with monkeypatch.context() as patch:
-                patch.setattr(forwarding.ConditionalWrites, "decide_for_peer", decide_without_new_fields)
-                for call in (
-                    lambda: client.lock("other", wait=0).__aenter__(),
-                    lambda: client.kv.get("key", linearizable=True),
-                    lambda: client.kv.apply(hold=hold, put={"key": "value"}),
-                ):
-                    with pytest.raises(UnavailableError, match=f"{deciding} has not been upgraded yet"):
-                        await call()
 
 
 async def test_a_watch_of_the_reserved_prefix_shows_no_hold():

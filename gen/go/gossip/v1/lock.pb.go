@@ -10,6 +10,7 @@ import (
 	protoreflect "google.golang.org/protobuf/reflect/protoreflect"
 	protoimpl "google.golang.org/protobuf/runtime/protoimpl"
 	durationpb "google.golang.org/protobuf/types/known/durationpb"
+	timestamppb "google.golang.org/protobuf/types/known/timestamppb"
 	reflect "reflect"
 	sync "sync"
 	unsafe "unsafe"
@@ -22,7 +23,7 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
-// One period in which a lock has the same holder.
+// One period in which a holder has a lock, or one place of a semaphore.
 type Hold struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lock's name.
@@ -34,7 +35,18 @@ type Hold struct {
 	// How long the hold outlives its last renewal.
 	Ttl *durationpb.Duration `protobuf:"bytes,4,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The client that has acquired the lock: its own name, its credential and its host. Empty for an embedded node's call.
-	Client        string `protobuf:"bytes,5,opt,name=client,proto3" json:"client,omitempty"`
+	Client string `protobuf:"bytes,5,opt,name=client,proto3" json:"client,omitempty"`
+	// Which of the lock's places the hold has, from 0 to `limit` - 1. No two holds have a place at the same time, so the
+	// tokens of one place fence each other.
+	Place uint32 `protobuf:"varint,6,opt,name=place,proto3" json:"place,omitempty"`
+	// The most holds that the lock may have while this one lasts. 0 from release 0.12.0, which means 1.
+	Limit uint32 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
+	// When the hold was granted, by the deciding member's wall clock. Only GetLock and ListLocks report it, and not while
+	// a voter runs release 0.12.0.
+	AcquireTime *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=acquire_time,json=acquireTime,proto3" json:"acquire_time,omitempty"`
+	// How many clients wait for the lock. Only ListLocks reports it, and only if the lock's deciding member is at the
+	// connected node's site and responds within half a second.
+	Waiters       *uint32 `protobuf:"varint,9,opt,name=waiters,proto3,oneof" json:"waiters,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -104,10 +116,38 @@ func (x *Hold) GetClient() string {
 	return ""
 }
 
+func (x *Hold) GetPlace() uint32 {
+	if x != nil {
+		return x.Place
+	}
+	return 0
+}
+
+func (x *Hold) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *Hold) GetAcquireTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.AcquireTime
+	}
+	return nil
+}
+
+func (x *Hold) GetWaiters() uint32 {
+	if x != nil && x.Waiters != nil {
+		return *x.Waiters
+	}
+	return 0
+}
+
 // Request of Lock.
 type LockServiceLockRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The lock's name: UTF-8, 1 to 500 bytes.
+	// The lock's name: UTF-8, 1 to 500 bytes. It must not end in a null character and three digits.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// A random ID for this one hold, so that a repeated request returns the same token: 1 to 128 characters of A-Z, a-z,
 	// 0-9, `.`, `_` and `-`. Required without `token`.
@@ -117,7 +157,23 @@ type LockServiceLockRequest struct {
 	// Text for other clients, such as the leader's address. At most 1,024 bytes.
 	Value string `protobuf:"bytes,4,opt,name=value,proto3" json:"value,omitempty"`
 	// The token of the hold to renew. 0: acquire the lock.
-	Token         uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
+	Token uint64 `protobuf:"varint,5,opt,name=token,proto3" json:"token,omitempty"`
+	// The longest wait for the lock, up to 60 s, which also ends shortly before the deadline. A waiting call counts
+	// towards `max_watchers`, and leaves the queue when it is cancelled. Absent: no wait.
+	Wait *durationpb.Duration `protobuf:"bytes,6,opt,name=wait,proto3" json:"wait,omitempty"`
+	// For how long the caller has waited before this call. Waiters are ordered by this, so a repeated call regains its
+	// position, also at a new deciding member.
+	Age *durationpb.Duration `protobuf:"bytes,7,opt,name=age,proto3" json:"age,omitempty"`
+	// The most holds that the lock may have while this one lasts, up to 1,000. Default: 1, an exclusive lock. A caller is
+	// admitted if the lock has fewer holds than its limit, and than that of each hold. So readers that give 1,000 share a
+	// lock, and a writer that gives 1 has it alone. While a voter runs release 0.12.0, each new hold gets the limit 1.
+	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
+	// With `token`: the names of up to 10,000 further locks to renew. The response then has `renewals`.
+	MoreNames []string `protobuf:"bytes,9,rep,name=more_names,json=moreNames,proto3" json:"more_names,omitempty"`
+	// The token of the hold for each of those names.
+	MoreTokens []uint64 `protobuf:"varint,10,rep,packed,name=more_tokens,json=moreTokens,proto3" json:"more_tokens,omitempty"`
+	// The caller will call again at once after LOCK_HELD. For up to 0.5 s, no later waiter is then served before it.
+	KeepPlace     bool `protobuf:"varint,11,opt,name=keep_place,json=keepPlace,proto3" json:"keep_place,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -187,11 +243,58 @@ func (x *LockServiceLockRequest) GetToken() uint64 {
 	return 0
 }
 
+func (x *LockServiceLockRequest) GetWait() *durationpb.Duration {
+	if x != nil {
+		return x.Wait
+	}
+	return nil
+}
+
+func (x *LockServiceLockRequest) GetAge() *durationpb.Duration {
+	if x != nil {
+		return x.Age
+	}
+	return nil
+}
+
+func (x *LockServiceLockRequest) GetLimit() uint32 {
+	if x != nil {
+		return x.Limit
+	}
+	return 0
+}
+
+func (x *LockServiceLockRequest) GetMoreNames() []string {
+	if x != nil {
+		return x.MoreNames
+	}
+	return nil
+}
+
+func (x *LockServiceLockRequest) GetMoreTokens() []uint64 {
+	if x != nil {
+		return x.MoreTokens
+	}
+	return nil
+}
+
+func (x *LockServiceLockRequest) GetKeepPlace() bool {
+	if x != nil {
+		return x.KeepPlace
+	}
+	return false
+}
+
 // Response of Lock.
 type LockServiceLockResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The caller's hold. Always set.
-	Hold          *Hold `protobuf:"bytes,1,opt,name=hold,proto3" json:"hold,omitempty"`
+	// The caller's hold. Absent with `renewals`.
+	Hold *Hold `protobuf:"bytes,1,opt,name=hold,proto3" json:"hold,omitempty"`
+	// For how long the call had waited when its TTL began, at least. Absent: 0.
+	Waited *durationpb.Duration `protobuf:"bytes,2,opt,name=waited,proto3" json:"waited,omitempty"`
+	// The outcome of a request with `more_names`. Absent if a node of release 0.12.0 has taken part, which handles only
+	// `name` and `token`.
+	Renewals      *Renewals `protobuf:"bytes,3,opt,name=renewals,proto3" json:"renewals,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -233,6 +336,66 @@ func (x *LockServiceLockResponse) GetHold() *Hold {
 	return nil
 }
 
+func (x *LockServiceLockResponse) GetWaited() *durationpb.Duration {
+	if x != nil {
+		return x.Waited
+	}
+	return nil
+}
+
+func (x *LockServiceLockResponse) GetRenewals() *Renewals {
+	if x != nil {
+		return x.Renewals
+	}
+	return nil
+}
+
+// The outcome of a renewal of many holds.
+type Renewals struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The holds that were not renewed. Call Lock with each token, which renews its hold or says that it is lost.
+	FailedTokens  []uint64 `protobuf:"varint,1,rep,packed,name=failed_tokens,json=failedTokens,proto3" json:"failed_tokens,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *Renewals) Reset() {
+	*x = Renewals{}
+	mi := &file_gossip_v1_lock_proto_msgTypes[3]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *Renewals) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*Renewals) ProtoMessage() {}
+
+func (x *Renewals) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_lock_proto_msgTypes[3]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use Renewals.ProtoReflect.Descriptor instead.
+func (*Renewals) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{3}
+}
+
+func (x *Renewals) GetFailedTokens() []uint64 {
+	if x != nil {
+		return x.FailedTokens
+	}
+	return nil
+}
+
 // Request of Unlock.
 type LockServiceUnlockRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -240,7 +403,7 @@ type LockServiceUnlockRequest struct {
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
 	// The token of the hold to end. This or `holder` is required, so that a late call cannot end another hold.
 	Token uint64 `protobuf:"varint,2,opt,name=token,proto3" json:"token,omitempty"`
-	// Rejects the calls of Lock with this `holder` that are still on their way. Without `token`, it also ends their hold.
+	// Rejects the calls of Lock with this `holder` that wait or are on their way. Without `token`, it ends their hold.
 	Holder        string `protobuf:"bytes,3,opt,name=holder,proto3" json:"holder,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -248,7 +411,7 @@ type LockServiceUnlockRequest struct {
 
 func (x *LockServiceUnlockRequest) Reset() {
 	*x = LockServiceUnlockRequest{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[3]
+	mi := &file_gossip_v1_lock_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -260,7 +423,7 @@ func (x *LockServiceUnlockRequest) String() string {
 func (*LockServiceUnlockRequest) ProtoMessage() {}
 
 func (x *LockServiceUnlockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[3]
+	mi := &file_gossip_v1_lock_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -273,7 +436,7 @@ func (x *LockServiceUnlockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceUnlockRequest.ProtoReflect.Descriptor instead.
 func (*LockServiceUnlockRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *LockServiceUnlockRequest) GetName() string {
@@ -308,7 +471,7 @@ type LockServiceUnlockResponse struct {
 
 func (x *LockServiceUnlockResponse) Reset() {
 	*x = LockServiceUnlockResponse{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[4]
+	mi := &file_gossip_v1_lock_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -320,7 +483,7 @@ func (x *LockServiceUnlockResponse) String() string {
 func (*LockServiceUnlockResponse) ProtoMessage() {}
 
 func (x *LockServiceUnlockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[4]
+	mi := &file_gossip_v1_lock_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -333,7 +496,7 @@ func (x *LockServiceUnlockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceUnlockResponse.ProtoReflect.Descriptor instead.
 func (*LockServiceUnlockResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *LockServiceUnlockResponse) GetReleased() bool {
@@ -348,18 +511,21 @@ type LockServiceGetLockRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The lock's name.
 	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
-	// With `wait`: the token that the caller has last seen, or 0 for a free lock. The node responds once it differs.
+	// With `wait`: the token of the `hold` that the caller has last seen, or 0. The node responds once it differs.
 	AfterToken uint64 `protobuf:"varint,2,opt,name=after_token,json=afterToken,proto3" json:"after_token,omitempty"`
-	// The longest wait, up to 60 s, which also ends shortly before the deadline. A waiting call counts towards
-	// `max_watchers`. Absent: no wait.
-	Wait          *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
+	// The longest wait, up to 60 s, which also ends shortly before the deadline. A waiting call counts
+	// towards `max_watchers`. Absent: no wait.
+	Wait *durationpb.Duration `protobuf:"bytes,3,opt,name=wait,proto3" json:"wait,omitempty"`
+	// With `wait`: the number of `holds` that the caller has last seen. Unless it is 0, the node also responds once that
+	// differs, so that the caller sees each change of a semaphore.
+	AfterCount    uint32 `protobuf:"varint,4,opt,name=after_count,json=afterCount,proto3" json:"after_count,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LockServiceGetLockRequest) Reset() {
 	*x = LockServiceGetLockRequest{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[5]
+	mi := &file_gossip_v1_lock_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -371,7 +537,7 @@ func (x *LockServiceGetLockRequest) String() string {
 func (*LockServiceGetLockRequest) ProtoMessage() {}
 
 func (x *LockServiceGetLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[5]
+	mi := &file_gossip_v1_lock_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -384,7 +550,7 @@ func (x *LockServiceGetLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceGetLockRequest.ProtoReflect.Descriptor instead.
 func (*LockServiceGetLockRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *LockServiceGetLockRequest) GetName() string {
@@ -408,18 +574,27 @@ func (x *LockServiceGetLockRequest) GetWait() *durationpb.Duration {
 	return nil
 }
 
+func (x *LockServiceGetLockRequest) GetAfterCount() uint32 {
+	if x != nil {
+		return x.AfterCount
+	}
+	return 0
+}
+
 // Response of GetLock.
 type LockServiceGetLockResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The present hold. Absent if the lock is free.
-	Hold          *Hold `protobuf:"bytes,1,opt,name=hold,proto3" json:"hold,omitempty"`
+	// The newest hold. Absent if the lock is free.
+	Hold *Hold `protobuf:"bytes,1,opt,name=hold,proto3" json:"hold,omitempty"`
+	// All holds, in the order of their places. Release 0.12.0 reports only `hold`.
+	Holds         []*Hold `protobuf:"bytes,2,rep,name=holds,proto3" json:"holds,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *LockServiceGetLockResponse) Reset() {
 	*x = LockServiceGetLockResponse{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[6]
+	mi := &file_gossip_v1_lock_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -431,7 +606,7 @@ func (x *LockServiceGetLockResponse) String() string {
 func (*LockServiceGetLockResponse) ProtoMessage() {}
 
 func (x *LockServiceGetLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[6]
+	mi := &file_gossip_v1_lock_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -444,12 +619,19 @@ func (x *LockServiceGetLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceGetLockResponse.ProtoReflect.Descriptor instead.
 func (*LockServiceGetLockResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *LockServiceGetLockResponse) GetHold() *Hold {
 	if x != nil {
 		return x.Hold
+	}
+	return nil
+}
+
+func (x *LockServiceGetLockResponse) GetHolds() []*Hold {
+	if x != nil {
+		return x.Holds
 	}
 	return nil
 }
@@ -469,7 +651,7 @@ type LockServiceListLocksRequest struct {
 
 func (x *LockServiceListLocksRequest) Reset() {
 	*x = LockServiceListLocksRequest{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[7]
+	mi := &file_gossip_v1_lock_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -481,7 +663,7 @@ func (x *LockServiceListLocksRequest) String() string {
 func (*LockServiceListLocksRequest) ProtoMessage() {}
 
 func (x *LockServiceListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[7]
+	mi := &file_gossip_v1_lock_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -494,7 +676,7 @@ func (x *LockServiceListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceListLocksRequest.ProtoReflect.Descriptor instead.
 func (*LockServiceListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LockServiceListLocksRequest) GetPrefix() string {
@@ -531,7 +713,7 @@ type LockServiceListLocksResponse struct {
 
 func (x *LockServiceListLocksResponse) Reset() {
 	*x = LockServiceListLocksResponse{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[8]
+	mi := &file_gossip_v1_lock_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -543,7 +725,7 @@ func (x *LockServiceListLocksResponse) String() string {
 func (*LockServiceListLocksResponse) ProtoMessage() {}
 
 func (x *LockServiceListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[8]
+	mi := &file_gossip_v1_lock_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -556,7 +738,7 @@ func (x *LockServiceListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceListLocksResponse.ProtoReflect.Descriptor instead.
 func (*LockServiceListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LockServiceListLocksResponse) GetHolds() []*Hold {
@@ -577,34 +759,57 @@ var File_gossip_v1_lock_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_lock_proto_rawDesc = "" +
 	"\n" +
-	"\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x16gossip/v1/common.proto\"\x8b\x01\n" +
+	"\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xa1\x02\n" +
 	"\x04Hold\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\x12\x14\n" +
 	"\x05value\x18\x03 \x01(\tR\x05value\x12+\n" +
 	"\x03ttl\x18\x04 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x16\n" +
-	"\x06client\x18\x05 \x01(\tR\x06client\"\x9d\x01\n" +
+	"\x06client\x18\x05 \x01(\tR\x06client\x12\x14\n" +
+	"\x05place\x18\x06 \x01(\rR\x05place\x12\x14\n" +
+	"\x05limit\x18\a \x01(\rR\x05limit\x12=\n" +
+	"\facquire_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\vacquireTime\x12\x1d\n" +
+	"\awaiters\x18\t \x01(\rH\x00R\awaiters\x88\x01\x01B\n" +
+	"\n" +
+	"\b_waiters\"\xee\x02\n" +
 	"\x16LockServiceLockRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06holder\x18\x02 \x01(\tR\x06holder\x12+\n" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x14\n" +
 	"\x05value\x18\x04 \x01(\tR\x05value\x12\x14\n" +
-	"\x05token\x18\x05 \x01(\x04R\x05token\">\n" +
+	"\x05token\x18\x05 \x01(\x04R\x05token\x12-\n" +
+	"\x04wait\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12+\n" +
+	"\x03age\x18\a \x01(\v2\x19.google.protobuf.DurationR\x03age\x12\x14\n" +
+	"\x05limit\x18\b \x01(\rR\x05limit\x12\x1d\n" +
+	"\n" +
+	"more_names\x18\t \x03(\tR\tmoreNames\x12\x1f\n" +
+	"\vmore_tokens\x18\n" +
+	" \x03(\x04R\n" +
+	"moreTokens\x12\x1d\n" +
+	"\n" +
+	"keep_place\x18\v \x01(\bR\tkeepPlace\"\xa2\x01\n" +
 	"\x17LockServiceLockResponse\x12#\n" +
-	"\x04hold\x18\x01 \x01(\v2\x0f.gossip.v1.HoldR\x04hold\"\\\n" +
+	"\x04hold\x18\x01 \x01(\v2\x0f.gossip.v1.HoldR\x04hold\x121\n" +
+	"\x06waited\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x06waited\x12/\n" +
+	"\brenewals\x18\x03 \x01(\v2\x13.gossip.v1.RenewalsR\brenewals\"/\n" +
+	"\bRenewals\x12#\n" +
+	"\rfailed_tokens\x18\x01 \x03(\x04R\ffailedTokens\"\\\n" +
 	"\x18LockServiceUnlockRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\x12\x16\n" +
 	"\x06holder\x18\x03 \x01(\tR\x06holder\"7\n" +
 	"\x19LockServiceUnlockResponse\x12\x1a\n" +
-	"\breleased\x18\x01 \x01(\bR\breleased\"\x7f\n" +
+	"\breleased\x18\x01 \x01(\bR\breleased\"\xa0\x01\n" +
 	"\x19LockServiceGetLockRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x1f\n" +
 	"\vafter_token\x18\x02 \x01(\x04R\n" +
 	"afterToken\x12-\n" +
-	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\"A\n" +
+	"\x04wait\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x04wait\x12\x1f\n" +
+	"\vafter_count\x18\x04 \x01(\rR\n" +
+	"afterCount\"h\n" +
 	"\x1aLockServiceGetLockResponse\x12#\n" +
-	"\x04hold\x18\x01 \x01(\v2\x0f.gossip.v1.HoldR\x04hold\"q\n" +
+	"\x04hold\x18\x01 \x01(\v2\x0f.gossip.v1.HoldR\x04hold\x12%\n" +
+	"\x05holds\x18\x02 \x03(\v2\x0f.gossip.v1.HoldR\x05holds\"q\n" +
 	"\x1bLockServiceListLocksRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
@@ -612,9 +817,10 @@ const file_gossip_v1_lock_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"m\n" +
 	"\x1cLockServiceListLocksResponse\x12%\n" +
 	"\x05holds\x18\x01 \x03(\v2\x0f.gossip.v1.HoldR\x05holds\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken2\x8f\x03\n" +
-	"\vLockService\x12W\n" +
-	"\x04Lock\x12!.gossip.v1.LockServiceLockRequest\x1a\".gossip.v1.LockServiceLockResponse\"\b\xf2\xe6&\x04\b\x15\x10\x02\x12]\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken2\x91\x03\n" +
+	"\vLockService\x12Y\n" +
+	"\x04Lock\x12!.gossip.v1.LockServiceLockRequest\x1a\".gossip.v1.LockServiceLockResponse\"\n" +
+	"\xf2\xe6&\x06\b\x15\x10\x02\x18\x01\x12]\n" +
 	"\x06Unlock\x12#.gossip.v1.LockServiceUnlockRequest\x1a$.gossip.v1.LockServiceUnlockResponse\"\b\xf2\xe6&\x04\b\x15\x10\x02\x12`\n" +
 	"\aGetLock\x12$.gossip.v1.LockServiceGetLockRequest\x1a%.gossip.v1.LockServiceGetLockResponse\"\b\xf2\xe6&\x04\b\x16\x10\x01\x12f\n" +
 	"\tListLocks\x12&.gossip.v1.LockServiceListLocksRequest\x1a'.gossip.v1.LockServiceListLocksResponse\"\b\xf2\xe6&\x04\b\x04\x10\x01BZ\n" +
@@ -632,39 +838,47 @@ func file_gossip_v1_lock_proto_rawDescGZIP() []byte {
 	return file_gossip_v1_lock_proto_rawDescData
 }
 
-var file_gossip_v1_lock_proto_msgTypes = make([]protoimpl.MessageInfo, 9)
+var file_gossip_v1_lock_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
 var file_gossip_v1_lock_proto_goTypes = []any{
 	(*Hold)(nil),                         // 0: gossip.v1.Hold
 	(*LockServiceLockRequest)(nil),       // 1: gossip.v1.LockServiceLockRequest
 	(*LockServiceLockResponse)(nil),      // 2: gossip.v1.LockServiceLockResponse
-	(*LockServiceUnlockRequest)(nil),     // 3: gossip.v1.LockServiceUnlockRequest
-	(*LockServiceUnlockResponse)(nil),    // 4: gossip.v1.LockServiceUnlockResponse
-	(*LockServiceGetLockRequest)(nil),    // 5: gossip.v1.LockServiceGetLockRequest
-	(*LockServiceGetLockResponse)(nil),   // 6: gossip.v1.LockServiceGetLockResponse
-	(*LockServiceListLocksRequest)(nil),  // 7: gossip.v1.LockServiceListLocksRequest
-	(*LockServiceListLocksResponse)(nil), // 8: gossip.v1.LockServiceListLocksResponse
-	(*durationpb.Duration)(nil),          // 9: google.protobuf.Duration
+	(*Renewals)(nil),                     // 3: gossip.v1.Renewals
+	(*LockServiceUnlockRequest)(nil),     // 4: gossip.v1.LockServiceUnlockRequest
+	(*LockServiceUnlockResponse)(nil),    // 5: gossip.v1.LockServiceUnlockResponse
+	(*LockServiceGetLockRequest)(nil),    // 6: gossip.v1.LockServiceGetLockRequest
+	(*LockServiceGetLockResponse)(nil),   // 7: gossip.v1.LockServiceGetLockResponse
+	(*LockServiceListLocksRequest)(nil),  // 8: gossip.v1.LockServiceListLocksRequest
+	(*LockServiceListLocksResponse)(nil), // 9: gossip.v1.LockServiceListLocksResponse
+	(*durationpb.Duration)(nil),          // 10: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),        // 11: google.protobuf.Timestamp
 }
 var file_gossip_v1_lock_proto_depIdxs = []int32{
-	9,  // 0: gossip.v1.Hold.ttl:type_name -> google.protobuf.Duration
-	9,  // 1: gossip.v1.LockServiceLockRequest.ttl:type_name -> google.protobuf.Duration
-	0,  // 2: gossip.v1.LockServiceLockResponse.hold:type_name -> gossip.v1.Hold
-	9,  // 3: gossip.v1.LockServiceGetLockRequest.wait:type_name -> google.protobuf.Duration
-	0,  // 4: gossip.v1.LockServiceGetLockResponse.hold:type_name -> gossip.v1.Hold
-	0,  // 5: gossip.v1.LockServiceListLocksResponse.holds:type_name -> gossip.v1.Hold
-	1,  // 6: gossip.v1.LockService.Lock:input_type -> gossip.v1.LockServiceLockRequest
-	3,  // 7: gossip.v1.LockService.Unlock:input_type -> gossip.v1.LockServiceUnlockRequest
-	5,  // 8: gossip.v1.LockService.GetLock:input_type -> gossip.v1.LockServiceGetLockRequest
-	7,  // 9: gossip.v1.LockService.ListLocks:input_type -> gossip.v1.LockServiceListLocksRequest
-	2,  // 10: gossip.v1.LockService.Lock:output_type -> gossip.v1.LockServiceLockResponse
-	4,  // 11: gossip.v1.LockService.Unlock:output_type -> gossip.v1.LockServiceUnlockResponse
-	6,  // 12: gossip.v1.LockService.GetLock:output_type -> gossip.v1.LockServiceGetLockResponse
-	8,  // 13: gossip.v1.LockService.ListLocks:output_type -> gossip.v1.LockServiceListLocksResponse
-	10, // [10:14] is the sub-list for method output_type
-	6,  // [6:10] is the sub-list for method input_type
-	6,  // [6:6] is the sub-list for extension type_name
-	6,  // [6:6] is the sub-list for extension extendee
-	0,  // [0:6] is the sub-list for field type_name
+	10, // 0: gossip.v1.Hold.ttl:type_name -> google.protobuf.Duration
+	11, // 1: gossip.v1.Hold.acquire_time:type_name -> google.protobuf.Timestamp
+	10, // 2: gossip.v1.LockServiceLockRequest.ttl:type_name -> google.protobuf.Duration
+	10, // 3: gossip.v1.LockServiceLockRequest.wait:type_name -> google.protobuf.Duration
+	10, // 4: gossip.v1.LockServiceLockRequest.age:type_name -> google.protobuf.Duration
+	0,  // 5: gossip.v1.LockServiceLockResponse.hold:type_name -> gossip.v1.Hold
+	10, // 6: gossip.v1.LockServiceLockResponse.waited:type_name -> google.protobuf.Duration
+	3,  // 7: gossip.v1.LockServiceLockResponse.renewals:type_name -> gossip.v1.Renewals
+	10, // 8: gossip.v1.LockServiceGetLockRequest.wait:type_name -> google.protobuf.Duration
+	0,  // 9: gossip.v1.LockServiceGetLockResponse.hold:type_name -> gossip.v1.Hold
+	0,  // 10: gossip.v1.LockServiceGetLockResponse.holds:type_name -> gossip.v1.Hold
+	0,  // 11: gossip.v1.LockServiceListLocksResponse.holds:type_name -> gossip.v1.Hold
+	1,  // 12: gossip.v1.LockService.Lock:input_type -> gossip.v1.LockServiceLockRequest
+	4,  // 13: gossip.v1.LockService.Unlock:input_type -> gossip.v1.LockServiceUnlockRequest
+	6,  // 14: gossip.v1.LockService.GetLock:input_type -> gossip.v1.LockServiceGetLockRequest
+	8,  // 15: gossip.v1.LockService.ListLocks:input_type -> gossip.v1.LockServiceListLocksRequest
+	2,  // 16: gossip.v1.LockService.Lock:output_type -> gossip.v1.LockServiceLockResponse
+	5,  // 17: gossip.v1.LockService.Unlock:output_type -> gossip.v1.LockServiceUnlockResponse
+	7,  // 18: gossip.v1.LockService.GetLock:output_type -> gossip.v1.LockServiceGetLockResponse
+	9,  // 19: gossip.v1.LockService.ListLocks:output_type -> gossip.v1.LockServiceListLocksResponse
+	16, // [16:20] is the sub-list for method output_type
+	12, // [12:16] is the sub-list for method input_type
+	12, // [12:12] is the sub-list for extension type_name
+	12, // [12:12] is the sub-list for extension extendee
+	0,  // [0:12] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_lock_proto_init() }
@@ -673,13 +887,14 @@ func file_gossip_v1_lock_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
+	file_gossip_v1_lock_proto_msgTypes[0].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_lock_proto_rawDesc), len(file_gossip_v1_lock_proto_rawDesc)),
 			NumEnums:      0,
-			NumMessages:   9,
+			NumMessages:   10,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

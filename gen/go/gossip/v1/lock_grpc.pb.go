@@ -29,24 +29,39 @@ const (
 //
 // For semantics around ctx use and closing/ending streaming RPCs, please refer to https://pkg.go.dev/google.golang.org/grpc/?tab=doc#ClientConn.NewStream.
 //
-// Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
-// KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions and for
-// `conditional_prefixes`, but a lock and a key of one name are unrelated.
+// Locks and semaphores with fencing tokens, which also elect a leader. A majority of the site's voters confirms each
+// change, as in KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions
+// and for `conditional_prefixes`, but a lock and a key of one name are unrelated.
 //
 // A hold ends when it is released, or when its TTL passes without a renewal. No wall clock matters for that. The holder
-// may rely on it for 99 % of the TTL from when it SENT its last successful Lock. A holder can be paused beyond that, so
-// give the token to whatever the lock protects, for example as a condition of Apply.
+// may rely on it for 99 % of `waited` plus the TTL, from when it SENT its last successful Lock. A holder can be paused
+// beyond that, so give the token to whatever the lock protects, for example as a condition of Apply.
+//
+// The libraries acquire a lock in these steps:
+//
+//  1. Choose a random `holder`. Send it with every call, and with `age`, the time since the first call.
+//  2. Call Lock with a `wait` of at most 10 s. If the user's wait lasts longer, set `keep_place`, and add the client's
+//     timeout to the deadline. Otherwise add only 0.8 s, so that an outage cannot prolong the user's wait. A user who
+//     does not wait at all gets one call with the client's timeout.
+//  3. After LOCK_HELD or a transient error, call again while the user's wait lasts, but no sooner than 0.25 s after the
+//     last call was sent. That pause is all that a node of release 0.12.0 needs, which responds at once.
+//  4. If less than a third of the TTL is left of a new hold, call again, which renews it.
+//  5. After giving up on a call that may have been granted, call Unlock with `holder`.
+//
+// After a third of the TTL they renew all holds with that TTL together, 5,000 in a call (`more_names`). A hold that
+// this call has not renewed gets a call of its own. So does each hold after an error that is not transient.
 type LockServiceClient interface {
-	// Acquires a lock, or with `token` renews a hold. It never waits: if another holder has the lock, it gives ABORTED,
-	// reason LOCK_HELD, with that hold's `token` in the ErrorInfo metadata. Wait for its end with GetLock. A renewal never
-	// acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Repeat the call after any other error.
+	// Acquires a lock, or with `token` renews holds. Waiters are served in the order of their arrival. If the lock has no
+	// room for the caller by the end of `wait`, it gives ABORTED, reason LOCK_HELD, with the newest hold's `token` in the
+	// ErrorInfo metadata. A renewal never acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Too many
+	// waiters give RESOURCE_EXHAUSTED at once. Repeat the call after any other error.
 	Lock(ctx context.Context, in *LockServiceLockRequest, opts ...grpc.CallOption) (*LockServiceLockResponse, error)
 	// Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
 	// give up on a Lock that got no response, because that may have been granted.
 	Unlock(ctx context.Context, in *LockServiceUnlockRequest, opts ...grpc.CallOption) (*LockServiceUnlockResponse, error)
-	// Returns the hold that the connected node knows, which may be stale. It can wait for a change.
+	// Returns the holds of a lock that the connected node knows, which may be stale. It can wait for a change.
 	GetLock(ctx context.Context, in *LockServiceGetLockRequest, opts ...grpc.CallOption) (*LockServiceGetLockResponse, error)
-	// Lists the holds that the connected node knows, in the order of their names, a page at a time.
+	// Lists the holds that the connected node knows, by name and place, a page at a time.
 	ListLocks(ctx context.Context, in *LockServiceListLocksRequest, opts ...grpc.CallOption) (*LockServiceListLocksResponse, error)
 }
 
@@ -102,24 +117,39 @@ func (c *lockServiceClient) ListLocks(ctx context.Context, in *LockServiceListLo
 // All implementations must embed UnimplementedLockServiceServer
 // for forward compatibility.
 //
-// Locks with fencing tokens, which also elect a leader. A majority of the site's voters confirms each change, as in
-// KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions and for
-// `conditional_prefixes`, but a lock and a key of one name are unrelated.
+// Locks and semaphores with fencing tokens, which also elect a leader. A majority of the site's voters confirms each
+// change, as in KeyValueService.Apply, whose errors these methods share. A lock's name counts as a key for permissions
+// and for `conditional_prefixes`, but a lock and a key of one name are unrelated.
 //
 // A hold ends when it is released, or when its TTL passes without a renewal. No wall clock matters for that. The holder
-// may rely on it for 99 % of the TTL from when it SENT its last successful Lock. A holder can be paused beyond that, so
-// give the token to whatever the lock protects, for example as a condition of Apply.
+// may rely on it for 99 % of `waited` plus the TTL, from when it SENT its last successful Lock. A holder can be paused
+// beyond that, so give the token to whatever the lock protects, for example as a condition of Apply.
+//
+// The libraries acquire a lock in these steps:
+//
+//  1. Choose a random `holder`. Send it with every call, and with `age`, the time since the first call.
+//  2. Call Lock with a `wait` of at most 10 s. If the user's wait lasts longer, set `keep_place`, and add the client's
+//     timeout to the deadline. Otherwise add only 0.8 s, so that an outage cannot prolong the user's wait. A user who
+//     does not wait at all gets one call with the client's timeout.
+//  3. After LOCK_HELD or a transient error, call again while the user's wait lasts, but no sooner than 0.25 s after the
+//     last call was sent. That pause is all that a node of release 0.12.0 needs, which responds at once.
+//  4. If less than a third of the TTL is left of a new hold, call again, which renews it.
+//  5. After giving up on a call that may have been granted, call Unlock with `holder`.
+//
+// After a third of the TTL they renew all holds with that TTL together, 5,000 in a call (`more_names`). A hold that
+// this call has not renewed gets a call of its own. So does each hold after an error that is not transient.
 type LockServiceServer interface {
-	// Acquires a lock, or with `token` renews a hold. It never waits: if another holder has the lock, it gives ABORTED,
-	// reason LOCK_HELD, with that hold's `token` in the ErrorInfo metadata. Wait for its end with GetLock. A renewal never
-	// acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Repeat the call after any other error.
+	// Acquires a lock, or with `token` renews holds. Waiters are served in the order of their arrival. If the lock has no
+	// room for the caller by the end of `wait`, it gives ABORTED, reason LOCK_HELD, with the newest hold's `token` in the
+	// ErrorInfo metadata. A renewal never acquires: after the hold's end it gives ABORTED, reason LOCK_LOST. Too many
+	// waiters give RESOURCE_EXHAUSTED at once. Repeat the call after any other error.
 	Lock(context.Context, *LockServiceLockRequest) (*LockServiceLockResponse, error)
 	// Ends a hold. If the hold has ended already, it succeeds and changes nothing. Also call it, with `holder`, when you
 	// give up on a Lock that got no response, because that may have been granted.
 	Unlock(context.Context, *LockServiceUnlockRequest) (*LockServiceUnlockResponse, error)
-	// Returns the hold that the connected node knows, which may be stale. It can wait for a change.
+	// Returns the holds of a lock that the connected node knows, which may be stale. It can wait for a change.
 	GetLock(context.Context, *LockServiceGetLockRequest) (*LockServiceGetLockResponse, error)
-	// Lists the holds that the connected node knows, in the order of their names, a page at a time.
+	// Lists the holds that the connected node knows, by name and place, a page at a time.
 	ListLocks(context.Context, *LockServiceListLocksRequest) (*LockServiceListLocksResponse, error)
 	mustEmbedUnimplementedLockServiceServer()
 }

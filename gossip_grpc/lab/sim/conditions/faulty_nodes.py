@@ -25,8 +25,15 @@ class FaultGenerator(ScheduleBuilder):
         guarded = f"update-if {node} {' '.join(rng.sample(['job', 'result'], 2))}"
         freed = f"{rng.choice(['create', 'remove'])} {node} {rng.choice(['job', 'result'])}"
         brief = f"{rng.choice(['create', 'update'])} {node} {BRIEF_PREFIX}"
-        hold = f"lock {node} {self.find_site_prefix(node)}leader {rng.choice([200, 200, 1500, 5000])}ms"
-        return rng.choices([super().pick_call(node), transfer, guarded, freed, brief, hold], [7, 7, 2, 3, 1, 2])[0]
+        return rng.choices(
+            [super().pick_call(node), transfer, guarded, freed, brief, self.pick_hold(node)], [7, 7, 2, 3, 1, 2]
+        )[0]
+
+    def pick_hold(self, node: str, durations: tuple[int, ...] = (200, 200, 1500, 5000)) -> str:
+        """Return a client of a lock, which may share it, only try it, or give up."""
+        rng = self.rng
+        words = rng.choice(["", "", "", "limit 2", "limit 3"]), rng.choice(["", "", "", "try", "cancel"])
+        return f"lock {node} {self.find_site_prefix(node)}leader {rng.choice(durations)}ms {' '.join(words)}".rstrip()
 
     def find_site_prefix(self, node: str) -> str:  # noqa: ARG002  only with several sites
         """Return the prefix of the keys that a node's site decides."""
@@ -234,6 +241,29 @@ class FaultGenerator(ScheduleBuilder):
             self.add_calls(4, 0, 300)
             self.now += duration
 
+    def add_queue(self) -> None:
+        """Clients queue behind a long hold, whose node may be the deciding member. Then a node or a link fails."""
+        rng = self.rng
+        first = rng.choice(self.nodes[:2])
+        self.add(f"lock {first} {self.find_site_prefix(first)}leader {rng.randint(2000, 14_000)}ms")
+        for _ in range(rng.randint(4, 12)):
+            self.add(self.pick_hold(rng.choice(self.nodes), (50, 200, 700)), rng.randint(100, 5000))
+        self.now += rng.randint(1000, 4500)
+        rng.choice([self.add_partition, self.add_partition, self.add_stall, self.add_crash, self.add_restart])()
+        self.now += 4000
+
+    def add_slow_reader(self) -> None:
+        """A voter reads again and again, while the deciding member's messages reach it late, and another one writes."""
+        (first, reader, *others), rng = self.nodes, self.rng
+        self.add(f"link {first} > {reader} latency={rng.choice([150, 400])}ms")
+        if rng.random() < 0.5:  # the writer takes over with the reader's vote, which then still calls the former member
+            self.add(f"cut {first} | {' '.join(others)}", rng.randint(500, 2000))
+        for after in range(0, 4000, 130):
+            self.add(f"read-many {reader} {KEYS[0]}", after)
+            if rng.random() < 0.4:
+                self.add(f"update {rng.choice([first, *others])} {KEYS[0]}", after + rng.randint(0, 100))
+        self.now += 5000
+
     def add_any_fault(self, *, may_lose_data: bool = False) -> None:
         """One random fault of a single node or link."""
         faults: list[Callable[[], None]] = [self.add_partition] * 3 + [self.add_stall, self.add_crash] * 2
@@ -295,6 +325,7 @@ class FaultGenerator(ScheduleBuilder):
         episodes += [self.add_lagging_voter, self.add_restart, self.add_data_loss, self.add_empty_voter]
         episodes += [*[self.add_growth] * 4, self.add_split_growth] * (self.count == 3)
         episodes += [self.add_shutdown, self.add_worker, self.add_flapping] * 2 + [self.add_flapping] * 2
+        episodes += [*[self.add_queue] * 6, self.add_slow_reader, self.add_slow_reader]
         return [
             *episodes,
             self.add_new_disk,
@@ -373,7 +404,9 @@ class SitesGenerator(FaultGenerator):
         if rng.random() < 0.6:
             self.add("down office shop", rng.randint(-5000, 1000))
         self.add_calls(10, -1000, 8000, everyone)
-        rng.choice([self.add_partition, self.add_stall, self.add_crash, self.add_restart, self.add_flapping])()
+        rng.choice(
+            [self.add_partition, self.add_stall, self.add_crash, self.add_restart, self.add_flapping, self.add_queue]
+        )()
         self.now += 4000
         for line in ("heal", "up office shop"):
             self.add(line)

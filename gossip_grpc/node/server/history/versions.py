@@ -7,7 +7,7 @@ import struct
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.records import Lease, Record, value_of
-from gossip_grpc.core.replica.compatibility import holds_groups, list_earlier_generations
+from gossip_grpc.core.replica.compatibility import list_earlier_generations
 from gossip_grpc.gen.gossip.v1 import history_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Version, VersionState
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse
@@ -90,7 +90,7 @@ def is_conditional_write(record: Record, engine: Engine) -> bool:
     """Whether a member of this site has written a record under a group origin (core/conditions/groups.py)."""
     name, generation = record.origin
     writer = engine.store.members().get(name)
-    if writer is None or not holds_groups(member_of(writer)) or engine.view.membership.is_remote(name):
+    if writer is None or engine.view.membership.is_remote(name):
         return False
     generations = [*list_earlier_generations(member_of(writer)), writer.origin.generation]
     return generation > generations[0] and generation not in generations
