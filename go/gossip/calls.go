@@ -126,7 +126,18 @@ type repeatable struct{ grpc.EmptyCallOption }
 // failoverConn is the connection behind a client's stubs.
 type failoverConn struct{ *Client }
 
-func (c failoverConn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) (err error) {
+func (c failoverConn) Invoke(ctx context.Context, method string, request, response any, options ...grpc.CallOption) error {
+	// A limiter's hits are its own, and not writes of the request that it limits.
+	if !isProvable(method) || slices.Contains(options, grpc.CallOption(repeatable{})) {
+		return c.makeAttempts(ctx, method, request, response, options)
+	}
+	if err := checkCopies(ctx); err != nil {
+		return err
+	}
+	return c.finishWrite(ctx, response, c.makeAttempts(ctx, method, request, response, options))
+}
+
+func (c failoverConn) makeAttempts(ctx context.Context, method string, request, response any, options []grpc.CallOption) (err error) {
 	isInDoubt := false // whether any attempt may have taken effect
 	defer func() { err = withEffect(err, isInDoubt) }()
 	if _, hasDeadline := ctx.Deadline(); !hasDeadline {
@@ -148,6 +159,11 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		c.hasNodeState.Store(true)
 	}
 	receipt := findReceipt(ctx)
+	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok && wait.GetSession() == nil {
+		if err := receipt.checkProvable(); err != nil {
+			return err
+		}
+	}
 	request = receipt.attachTo(request)
 	isPinned := false
 	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok && wait.GetSession() == nil {
@@ -174,9 +190,6 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 		l.calls.Add(-1)
 		cancel()
 		if c.throttle.recordResult(err); err == nil {
-			if !isLimiter && isProvable(method, rule) {
-				receipt.add(response)
-			}
 			return nil
 		}
 		err = explainError(err, l.address)
@@ -202,6 +215,20 @@ func (c failoverConn) Invoke(ctx context.Context, method string, request, respon
 }
 
 func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, method string, options ...grpc.CallOption) (grpc.ClientStream, error) {
+	if !isProvable(method) {
+		return c.openStream(ctx, desc, method, options)
+	}
+	if err := checkCopies(ctx); err != nil {
+		return nil, err
+	}
+	stream, err := c.openStream(ctx, desc, method, options)
+	if err != nil {
+		return nil, withEffect(err, false)
+	}
+	return &uploadStream{ClientStream: stream, conn: c, ctx: ctx}, nil
+}
+
+func (c failoverConn) openStream(ctx context.Context, desc *grpc.StreamDesc, method string, options []grpc.CallOption) (grpc.ClientStream, error) {
 	if err := c.throttle.admit(ctx, false); err != nil {
 		return nil, err
 	}
@@ -218,7 +245,7 @@ func (c failoverConn) NewStream(ctx context.Context, desc *grpc.StreamDesc, meth
 		return nil, err
 	}
 	if receipt := findReceipt(ctx); receipt != nil {
-		stream = receiptStream{stream, receipt, method == gossipv1.KeyValueService_PutMany_FullMethodName}
+		stream = receiptStream{stream, receipt}
 	}
 	return stream, nil
 }
@@ -247,10 +274,17 @@ func (l *link) reportRejection(err error) {
 	})
 }
 
-func retryRule(method string) gossipv1.Retry {
+// findMethod returns nil for a method that is not in the schema.
+func findMethod(method string) protoreflect.MethodDescriptor {
 	name := protoreflect.FullName(strings.Replace(method[1:], "/", ".", 1))
-	descriptor, err := protoregistry.GlobalFiles.FindDescriptorByName(name)
-	if err != nil {
+	descriptor, _ := protoregistry.GlobalFiles.FindDescriptorByName(name)
+	found, _ := descriptor.(protoreflect.MethodDescriptor)
+	return found
+}
+
+func retryRule(method string) gossipv1.Retry {
+	descriptor := findMethod(method)
+	if descriptor == nil {
 		return gossipv1.Retry_RETRY_NEVER
 	}
 	return proto.GetExtension(descriptor.Options(), gossipv1.E_Rule).(*gossipv1.MethodRule).GetRetry()

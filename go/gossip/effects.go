@@ -9,10 +9,13 @@ import (
 )
 
 // MayHaveTakenEffect reports whether a call that has failed may have changed data. If it returns false, the call is safe
-// to make again. The exception is PutMany, whose earlier batches stay written.
+// to make again.
 func MayHaveTakenEffect(err error) bool {
 	if failure, ok := errors.AsType[*callError](err); ok {
 		return failure.mayHaveTakenEffect
+	}
+	if written := findErrorInfo(err).GetMetadata()["written"]; written != "" && written != "0" {
+		return true // the earlier batches of PutMany
 	}
 	switch Reason(err) {
 	case "OUTCOME_UNKNOWN", "NOT_ON_DISK", "INTERNAL":

@@ -50,11 +50,7 @@ func (c *Client) Get(ctx context.Context, key string, options ...ReadOption) (va
 }
 
 func (c *Client) getEntry(ctx context.Context, key string, options ...ReadOption) (*gossipv1.Entry, error) {
-	if applyOptions(options).isLinearizable { // a node of the last release would ignore the option in Get
-		entries, err := c.GetMany(ctx, []string{key}, options...)
-		return entries[key], err
-	}
-	response, err := c.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: key})
+	response, err := c.KV.Get(ctx, &gossipv1.KeyValueServiceGetRequest{Key: key, Linearizable: applyOptions(options).isLinearizable})
 	if Reason(err) == "KEY_NOT_FOUND" {
 		return nil, nil
 	}
@@ -103,7 +99,8 @@ func (c *Client) Resolve(ctx context.Context, service string, tags ...string) ([
 // WaitForCopies waits until that many other nodes hold the writes of the context's receipt; see WithReceipt. After the
 // reason SESSION_LOST, make those writes again with a new receipt.
 //
-// It fails if no write was made with that receipt, because it could then prove nothing.
+// It fails if no write was made with that receipt, because it could then prove nothing. To confirm each write before it
+// returns, use WithCopies instead.
 func (c *Client) WaitForCopies(ctx context.Context, nodes int) error {
 	if nodes < 1 || nodes > math.MaxInt32 {
 		return fmt.Errorf("gossip: nodes must be 1 to %d, but is %d", math.MaxInt32, nodes)

@@ -3,10 +3,9 @@ package gossip
 import (
 	"cmp"
 	"context"
-	"encoding/base64"
 	"slices"
-	"strings"
 	"sync"
+	"sync/atomic"
 
 	"google.golang.org/grpc"
 	"google.golang.org/grpc/codes"
@@ -18,19 +17,13 @@ import (
 )
 
 const (
-	sequenceBlock = 8192 // a node skips more sequences than this after a crash
+	sequenceBlock = 8192 // a node that keeps its origin after a crash skips more sequences than this
 	maxBlocks     = 500
 	maxEvents     = 1000 // a node does not confirm a list of this length, so dropping from it hides no loss
 )
 
 var errNoReceipt = status.Error(codes.InvalidArgument,
 	"gossip: a wait for copies needs the receipt of its writes; make the writes and the wait with one context from WithReceipt")
-
-// isProvable reports whether a wait must cover the writes of a method. Hits and registrations are expendable.
-func isProvable(method string, rule gossipv1.Retry) bool {
-	return rule != gossipv1.Retry_RETRY_READ_ONLY && method != gossipv1.CounterService_Limit_FullMethodName &&
-		!strings.HasPrefix(method, "/gossip.v1.DiscoveryService/")
-}
 
 // block is a range of one origin's sequences. A node's last write before a crash is the last one of its block.
 type block struct {
@@ -62,7 +55,8 @@ func MergeReceipts(receipts ...*gossipv1.Session) *gossipv1.Session {
 
 // WithReceipt returns a context with a new receipt, for one request of your service. The writes that are made with that
 // context are added to the receipt. Its later calls see those writes at any node, and its WaitForCopies waits for them.
-// That includes the calls of stubs, unless their request has a Session. Repeat a lost write with a new receipt.
+// That includes the calls of stubs, unless their request has a Session. After a write that is lost, or whose
+// outcome is unknown, every wait fails, so repeat the writes with a new receipt.
 func WithReceipt(ctx context.Context) context.Context {
 	return context.WithValue(ctx, receiptKey{}, new(receipt))
 }
@@ -75,6 +69,8 @@ type receipt struct {
 	writes writeSummary
 	clock  uint64
 	isUsed bool // also by a write that changed nothing, such as the delete of a missing key
+
+	unknownWrites atomic.Int64 // including the uploads whose outcome has not been read yet
 }
 
 func findReceipt(ctx context.Context) *receipt {
@@ -82,22 +78,28 @@ func findReceipt(ctx context.Context) *receipt {
 	return found
 }
 
-func (r *receipt) add(response any) {
-	if written, ok := response.(interface{ GetSession() *gossipv1.Session }); ok && r != nil {
+func (r *receipt) add(session *gossipv1.Session) {
+	if r != nil {
 		r.mu.Lock()
 		defer r.mu.Unlock()
-		r.writes.addSession(written.GetSession())
-		r.clock, r.isUsed = max(r.clock, written.GetSession().GetClock()), true
+		r.writes.addSession(session)
+		r.clock, r.isUsed = max(r.clock, session.GetClock()), true
 	}
 }
 
-// addPartialUpload adds the batches that a failed PutMany has written.
-func (r *receipt) addPartialUpload(failure error) {
-	var session gossipv1.Session
-	token, err := base64.RawURLEncoding.DecodeString(findErrorInfo(failure).GetMetadata()["session"])
-	if err == nil && len(token) > 0 && proto.Unmarshal(token, &session) == nil {
-		r.add(&gossipv1.KeyValueServicePutManyResponse{Session: &session})
+func (r *receipt) countUnknown(change int64) {
+	if r != nil {
+		r.unknownWrites.Add(change)
 	}
+}
+
+// checkProvable fails if a wait for the receipt would leave out a write that may be in effect.
+func (r *receipt) checkProvable() error {
+	if r == nil || r.unknownWrites.Load() == 0 {
+		return nil
+	}
+	return newError(codes.DataLoss, "SESSION_LOST", "a write of this receipt has an unknown outcome, so no wait for copies can "+
+		"prove it; repeat the writes with a context from WithCopies, or with a new one from WithReceipt")
 }
 
 // attachTo returns a request with the receipt as its session, unless the request has its own, or takes none.
@@ -121,21 +123,10 @@ func (r *receipt) attachTo(request any) any {
 	return attached.Interface()
 }
 
-// receiptStream sends a receipt with the requests of a stub's stream, and adds the writes of PutMany to it.
+// receiptStream sends a receipt with the requests of a stub's stream.
 type receiptStream struct {
 	grpc.ClientStream
-	receipt  *receipt
-	isUpload bool
-}
-
-func (s receiptStream) RecvMsg(response any) error {
-	err := s.ClientStream.RecvMsg(response)
-	if s.isUpload && err == nil {
-		s.receipt.add(response)
-	} else if s.isUpload {
-		s.receipt.addPartialUpload(err)
-	}
-	return err
+	receipt *receipt
 }
 
 func (s receiptStream) SendMsg(request any) error {

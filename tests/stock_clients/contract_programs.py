@@ -14,6 +14,7 @@ the program adds no retries. The responses are:
     resolve SERVICE -> ADDRESS:PORT...   list PREFIX -> KEY...          drain SERVICE ADDRESS PORT
     counter KEY -> VALUE                 nest KEY                       proceed KEY
     close client                         expire KEY SECONDS             peek KEY -> [VALUE]
+    deposit KEY VALUE NODES              own-copies NODES
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
     keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload|publish -> written, REASON|confirmed, ...
@@ -27,7 +28,8 @@ the program adds no retries. The responses are:
 
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
 The word `''` is an empty text.
-`peek` reads the last mirror.
+`peek` reads the last mirror. `deposit` is a put through a view with copies. `copies` waits for all that the node holds,
+and `own-copies`, which only Python has, for the client's writes.
 The verbs of the second group are streams. `sell` is one caller that twice writes a key or an event, awaits `proceed`,
 and waits for a copy. With a receipt, it reads the key before that wait.
 

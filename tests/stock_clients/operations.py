@@ -327,18 +327,26 @@ async def test_a_wait_for_copies_reports_an_event_that_was_lost_in_a_restart(sta
         assert {one: items[count - 1].words[-1] for one, items in sales.items()} == dict.fromkeys(programs, outcome)
 
 
-async def test_a_program_that_repeats_only_its_last_write_counts_once(lone_node, connect):
+async def test_a_python_client_never_forgets_a_lost_write(lone_node, connect):
     address, lose_writes = lone_node
     programs = [one for one in await connect(address) if one.name == "python"]  # the others need a receipt
-    for program in programs:
-        await program.call("put", "note", "never-repeated")
-        await program.call("add", program, 1)
+    await call_each(programs, "put", "note", "never-repeated")
     await lose_writes(programs)
-    for program in programs:
-        for _ in range(2):
-            assert (await program.attempt("copies", 1)).words[:1] == ["SESSION_LOST"], program
-        assert await program.call("add", program, 1) == ["1"]
-        await program.call("copies", 1)
+    for program in programs * 2:
+        assert (await program.attempt("own-copies", 1)).words[:1] == ["SESSION_LOST"], program
+        await program.call("deposit", "other", "1", 1)
+
+
+async def test_a_write_with_copies_returns_only_once_a_member_has_it(start_node, connect):
+    a = await start_node("a")
+    await agree([a, b := await start_node("b", "--join", a.peer_address)], members=2)
+    programs = await connect(a.client_address)
+    missing = await asyncio.gather(*(one.attempt("deposit", one, "first", 2, seconds=3) for one in programs))
+    assert {tuple(response.words[:2]) for response in missing} == {("COPIES_MISSING", "maybe")}
+    await asyncio.gather(*(one.call("deposit", one, "second", 1) for one in programs))
+    await a.close()
+    async with AsyncClient(b.client_address) as reader:
+        assert {(await reader.kv.get(one.name)).value for one in programs} == {"second"}
 
 
 async def test_streams_follow_the_prefixes_of_their_token(stack, connect, tmp_path, monkeypatch):

@@ -29,7 +29,8 @@ def test_the_go_recipes_pass_their_tests():
 @pytest.mark.usefixtures("_node")
 def test_the_typescript_library_passes_its_tests():
     library = build_typescript_library()
-    subprocess.run(["node", "--expose-gc", "test/client.test.mjs"], cwd=library, check=True, timeout=DEADLINE)
+    for tests in sorted(library.glob("test/*.test.mjs")):
+        subprocess.run(["node", "--expose-gc", tests], cwd=library, check=True, timeout=DEADLINE)
     assert json.loads((library / "package.json").read_text())["version"] == __version__, "see docs/releasing.md"
 
 

@@ -351,9 +351,9 @@ async def drop_responses(fleet):
 
 async def expect_no_copies(fleet):
     """The programs have written at the isolated node, so their new node cannot vouch for those writes."""
-    responses = await fleet.each(lambda program: program.attempt("copies", 1, seconds=DEADLINE_SECONDS))
-    confirmed = {program.name for program, one in zip(fleet.programs, responses, strict=True) if one.kind == "ok"}
-    assert not [name for name in confirmed if name.startswith("python")]  # the others have no receipt here
+    programs = [one for one in fleet.programs if one.name.startswith("python")]  # the others have no receipt here
+    responses = await asyncio.gather(*(one.attempt("own-copies", 1, seconds=DEADLINE_SECONDS) for one in programs))
+    assert {response.kind for response in responses} <= {"error"}
 
 
 async def test_clients_work_from_before_the_first_node_through_a_rolling_restart_and_an_outage(fleet):

@@ -2,6 +2,7 @@ export type { CallOptions } from "./calls.js";
 export {
   type BrowseOptions,
   Client,
+  type Copies,
   type CopiesOptions,
   type ListedKey,
   type ReadOptions,

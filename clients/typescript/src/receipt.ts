@@ -1,10 +1,11 @@
 // The proof of some writes. WaitForCopies in cluster.proto states the rules.
 import { create, type DescMethod, fromBinary, getOption } from "@bufbuild/protobuf";
+import { status } from "@grpc/grpc-js";
 import { GossipError } from "./errors.js";
 import { type EventRange, Retry, rule, type Session, SessionSchema } from "./gen/gossip/v1/common_pb.js";
 import { nameOrigin, Sequences } from "./sequences.js";
 
-/** A node skips more sequences than this after a crash. Its last write before the crash thus keeps a dot of its own. */
+/** A node that keeps its origin after a crash skips more sequences than this, so a lost write keeps a dot of its own. */
 const BLOCK_SIZE = 8192n;
 const MAX_DOTS = 500;
 /** A node does not confirm a list of this length, so dropping from it hides no loss. */
@@ -15,6 +16,8 @@ const MAX_EVENTS = 1000;
  * `waitForCopies` waits for them. A lost write stays in its receipt, so make that write again with a new one.
  */
 export class Receipt {
+  /** Whether a write may have taken effect without returning its token. Every wait for this receipt then fails. */
+  hasUnknownWrite = false;
   readonly #sequences = new Sequences(MAX_DOTS, BLOCK_SIZE);
   /** For each origin, one range that spans its events. */
   readonly #events = new Map<string, EventRange>();
@@ -51,21 +54,56 @@ export class Receipt {
   }
 }
 
-const DATA_METHODS = /^(KeyValue|Set|Event)Service|^CounterService\.(Add|Reset|Delete|Compact)$/;
-
-/** Adds a response to the receipt if it is that of a write. Hits and registrations are expendable. */
-export function recordWrite(receipt: Receipt | undefined, method: DescMethod, response: object): void {
-  const isWrite = getOption(method, rule).retry !== Retry.READ_ONLY;
-  if (isWrite && DATA_METHODS.test(`${method.parent.name}.${method.name}`))
-    receipt?.add((response as { session?: Session }).session ?? create(SessionSchema));
+/** Whether a wait for copies must cover a method: every write whose single response has a session. */
+export function isProvable(method: DescMethod): boolean {
+  const hasOneResponse = method.methodKind === "unary" || method.methodKind === "client_streaming";
+  return hasOneResponse && "session" in method.output.field && getOption(method, rule).retry !== Retry.READ_ONLY;
 }
 
-/** Adds the batches that a failed PutMany has written to the receipt. */
-export function recordPartialUpload(receipt: Receipt | undefined, error: unknown): void {
-  if (!(error instanceof GossipError && error.metadata.written && error.metadata.session)) return;
+/**
+ * Makes a provable write. This is the one place that feeds a receipt. `confirm` gets the token of all that was written, also
+ * by an upload that then failed.
+ */
+export async function trackWrite<R extends object>(
+  method: DescMethod,
+  { receipt, signal }: { receipt?: Receipt; signal?: AbortSignal },
+  write: Promise<R>,
+  confirm: (written: Session) => Promise<void>,
+): Promise<R> {
+  let written: Session | undefined;
   try {
-    receipt?.add(fromBinary(SessionSchema, Buffer.from(error.metadata.session, "base64url")));
+    const response: R & { session?: Session; conflict?: object } = await write;
+    // After a conflict, the session names the write of another caller.
+    if (!response.conflict) written = response.session ?? create(SessionSchema);
+    return response;
+  } catch (error) {
+    written = readPartialUpload(error);
+    // Any other error is a signal's reason, comes from an upload's iterator, or rejects a request before it is sent.
+    const isInDoubt =
+      error instanceof GossipError ? error.mayHaveTakenEffect : signal?.aborted || method.methodKind !== "unary";
+    if (receipt && isInDoubt && !written) receipt.hasUnknownWrite = true;
+    throw error;
+  } finally {
+    receipt?.add(written);
+    if (written) await confirm(written);
+  }
+}
+
+/** Throws if a wait for the receipt would leave out a write that may be in effect. */
+export function checkProvable(receipt: Receipt | undefined): void {
+  if (!receipt?.hasUnknownWrite) return;
+  const message =
+    "a write of this receipt has an unknown outcome, so no wait for copies can prove it; " +
+    "repeat the writes through `withCopies()`, or with a new receipt";
+  throw new GossipError(message, status.DATA_LOSS, { reason: "SESSION_LOST" });
+}
+
+/** Returns the token of the batches that a failed PutMany has written. */
+function readPartialUpload(error: unknown): Session | undefined {
+  if (!(error instanceof GossipError && error.metadata.written && error.metadata.session)) return undefined;
+  try {
+    return fromBinary(SessionSchema, Buffer.from(error.metadata.session, "base64url"));
   } catch {
-    // A malformed token must not hide the error.
+    return undefined; // a malformed token must not hide the error
   }
 }

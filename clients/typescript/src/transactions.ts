@@ -21,8 +21,8 @@ type ByKey<T> = Readonly<Record<string, T>> | ReadonlyMap<string, T>;
 
 /** The conditions, and up to 100 changes, of `apply`. */
 export interface Transaction {
-  /** The entry that each key must still have. Undefined means that the key must have no value. */
-  conditions?: ByKey<Entry | undefined>;
+  /** The entry that each key must still have. Undefined or null means that the key must have no value. */
+  conditions?: ByKey<Entry | undefined | null>;
   /** A lock that must still be held. */
   hold?: LockInfo;
   put?: ByKey<Value>;
@@ -58,6 +58,15 @@ export function listWritten(transaction: Transaction, dots: Record<string, Dot>)
   return Object.fromEntries(entries);
 }
 
+/** Returns the result of `getMany`. JSON would drop its undefined values, and so the conditions of the absent keys. */
+export function collectEntries<K extends string>(keys: readonly K[], found: Map<string, Entry>) {
+  const entries = Object.fromEntries(keys.map((key) => [key, found.get(key)]));
+  const toJSON = () => Object.fromEntries(Object.entries(entries).map(([key, entry]) => [key, entry ?? null]));
+  if (!Object.hasOwn(entries, "toJSON"))
+    Object.defineProperty(entries, "toJSON", { value: toJSON, writable: true, configurable: true });
+  return entries as Record<K, Entry | undefined>;
+}
+
 export function decodeEntry({ key, value, dot, expireTime }: WireEntry): Entry {
   return { key, value: decodeValue(value) ?? "", dot: dot as Dot, expiresAt: expireTime && timestampMs(expireTime) };
 }
@@ -72,8 +81,8 @@ export function encodeTtl({ ttl }: { ttl?: number }) {
   return ttl === undefined ? undefined : durationFromMs(Math.ceil(ttl));
 }
 
-export function expectEntry(key: string, entry: { dot?: Dot } | undefined) {
-  if (entry === undefined) return { key, expected: { case: "absent" as const, value: true } };
+export function expectEntry(key: string, entry: { dot?: Dot } | undefined | null) {
+  if (entry === undefined || entry === null) return { key, expected: { case: "absent" as const, value: true } };
   if (!entry?.dot) throw new TypeError(`the condition of ${key} must be an entry from \`getMany\`, or undefined`);
   return { key, expected: { case: "dot" as const, value: entry.dot } };
 }

@@ -533,6 +533,17 @@ test("a mistake in a transaction never makes it unconditional", async () => {
   assert.deepEqual(await client.getMany(["guarded", "missing"]), { guarded, missing: undefined });
 });
 
+test("the conditions of absent keys survive JSON", async () => {
+  await client.put("json/present", "old");
+  const read = await client.getMany(["json/present", "json/absent"]);
+  const conditions = JSON.parse(JSON.stringify(read, (_, value) => (typeof value === "bigint" ? `${value}` : value)));
+  await client.put("json/absent", "taken");
+  const transaction = { conditions, put: { "json/absent": "mine" } };
+  await assert.rejects(client.apply(transaction), { reason: "CONDITION_FAILED" });
+  await client.delete("json/absent");
+  await client.apply(transaction);
+});
+
 test("every write fills a receipt", async () => {
   const entries = [{ key: "receipt", value: { kind: { case: "text", value: "" } } }];
   for (const write of [
@@ -653,6 +664,7 @@ test("every method rejects an option that it would ignore", async () => {
     watch: (options) => client.watch(key, options),
     watchLock: (options) => client.watchLock(key, options),
     watchService: (options) => client.watchService(key, options),
+    withCopies: (options) => client.withCopies(options),
   };
   const testedElsewhere = ["constructor", "close", "put", "create", "update", "lock", "waitForCopies"];
   assert.deepEqual(

@@ -138,6 +138,7 @@ public class Contract {
       case "keys": client.watch(name, change -> emit.accept(change.key() + "=" + change.text().orElse("")), fail); return null;
       case "add": return String.valueOf(client.add(name, Long.parseLong(arguments.get(1))));
       case "publish": client.publish(name, arguments.get(1)); return "";
+      case "deposit": client.withCopies(Integer.parseInt(arguments.get(2))).put(name, arguments.get(1)); return "";
       case "copies": client.waitForCopies(ClusterServiceWaitForCopiesRequest.newBuilder().setNodes(Integer.parseInt(name)).setAllWrites(true).build()); return "";
       case "register": registrations.put(arguments.get(2), client.register(name, arguments.get(1), Integer.parseInt(arguments.get(2)))); return "";
       case "resolve": return listAddresses(client.resolve(name));

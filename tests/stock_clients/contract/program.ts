@@ -99,6 +99,7 @@ const verbs: Record<string, Verb> = {
   add: async ([key, amount], options) => [await client.add(key, Number(amount), options)],
   publish: ([topic, text], options) => client.publish(topic, text, options).then(none),
   copies: ([nodes], options) => client.stub(ClusterService).waitForCopies({ nodes: Number(nodes), allWrites: true }, options).then(none),
+  deposit: ([key, value, nodes], options) => client.withCopies({ nodes: Number(nodes) }).put(key, value, options).then(none),
   register: ([service, address, port]) =>
     client.register({ service, address, port: Number(port) }).then((made) => registrations.set(port, made)).then(none),
   drain: ([, , port]) => registrations.get(port)!.drain({ wait: 0 }).then(none),

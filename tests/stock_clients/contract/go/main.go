@@ -127,6 +127,8 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		return []string{fmt.Sprint(value)}, err
 	case "publish":
 		return nil, client.Publish(ctx, name, arguments[1])
+	case "deposit":
+		return nil, client.Put(gossip.WithCopies(ctx, gossip.Copies{Nodes: int(parse(arguments[2]))}), name, arguments[1])
 	case "copies":
 		_, err := client.Cluster.WaitForCopies(ctx, &gossipv1.ClusterServiceWaitForCopiesRequest{Nodes: uint32(parse(name)), AllWrites: true})
 		return nil, err

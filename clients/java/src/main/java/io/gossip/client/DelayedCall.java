@@ -20,38 +20,31 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
   private final MethodDescriptor<Q, R> method;
   private final CallOptions options;
   private final Deadline deadline; // for finding a node
-  private final Receipt receipt; // null unless the caller has one
+  private final WriteConcern concern;
   private final Context context = Context.current();
   private final Context.CancellableContext search = context.withCancellation();
   private final Queue<Consumer<ClientCall<Q, R>>> pending = new ArrayDeque<>();
   private volatile ClientCall<Q, R> call; // null until the client has a node
   private boolean hasFailed;
 
-  DelayedCall(Connection connection, MethodDescriptor<Q, R> method, CallOptions options, Deadline deadline, Receipt receipt) {
+  DelayedCall(Connection connection, MethodDescriptor<Q, R> method, CallOptions options, Deadline deadline, WriteConcern concern) {
     this.connection = connection;
     this.method = method;
     this.options = options;
     this.deadline = deadline;
-    this.receipt = receipt;
+    this.concern = concern;
   }
 
   @Override
   public void start(Listener<R> listener, Metadata headers) {
-    var recording = new ForwardingClientCallListener.SimpleForwardingClientCallListener<R>(listener) {
-      @Override
-      public void onMessage(R response) {
-        Calls.recordWrite(receipt, method, response);
-        super.onMessage(response);
-      }
-
+    var explaining = new ForwardingClientCallListener.SimpleForwardingClientCallListener<R>(listener) {
       @Override
       public void onClose(Status status, Metadata trailers) {
-        Calls.recordPartialUpload(receipt, status, trailers);
         // As the cause, a GossipException keeps Spring from taking a broken connection for that of a browser.
         super.onClose(status.getCause() == null ? status : status.withCause(GossipException.from(status.asException(trailers))), trailers);
       }
     };
-    connection.whenLinked(deadline, search, link -> context.run(() -> connect(link, recording, headers)), error -> fail(listener, error));
+    connection.whenLinked(deadline, search, link -> context.run(() -> connect(link, explaining, headers)), error -> fail(listener, error));
   }
 
   /** The lock keeps an early {@code onReady} from finding the call not ready, after which no other one would come. */
@@ -99,7 +92,7 @@ final class DelayedCall<Q, R> extends ClientCall<Q, R> {
   @SuppressWarnings("unchecked") // a message's builder builds the same type
   public void sendMessage(Q message) {
     Texts.check(message);
-    Q request = message instanceof Message given ? (Q) Calls.withSession(given, receipt) : message;
+    Q request = message instanceof Message given ? (Q) concern.addSession(given) : message;
     submit(real -> real.sendMessage(request));
   }
 

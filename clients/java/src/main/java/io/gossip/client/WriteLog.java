@@ -12,7 +12,7 @@ import java.util.stream.Stream;
 
 /** A summary of any number of writes. WaitForCopies in cluster.proto states the rules. */
 final class WriteLog {
-  // A node skips more sequences than this after a crash. The last write before the gap must be named by itself.
+  // A node that keeps its origin after a crash skips more sequences than this. The last write before the gap must be named by itself.
   private static final long BLOCK_SEQUENCES = 8192;
   private static final int MAX_BLOCKS = 500;
   // A node does not confirm a list of this length, so dropping from it hides no loss.
