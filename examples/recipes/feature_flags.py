@@ -6,19 +6,9 @@ Usage: python feature_flags.py FLAG USER...
 import os
 import sys
 import threading
-import zlib
-from collections.abc import Mapping
 
 from gossip_grpc import Client
-
-
-def is_enabled(flags: Mapping[str, str | bytes], flag: str, user: str) -> bool:
-    """A flag's value is the percentage of users who get the feature. Missing or invalid means 0."""
-    try:
-        percentage = int(flags.get(f"flags/{flag}", "0"))
-    except ValueError:
-        return False
-    return zlib.crc32(f"{flag}/{user}".encode()) % 100 < percentage
+from gossip_grpc.integrations.flags import is_enabled
 
 
 def main(flag: str, *users: str) -> None:

@@ -2,9 +2,7 @@
 
 from __future__ import annotations
 
-import zlib
-
-from gossip_grpc.common import parsing
+from gossip_grpc.integrations import flags
 from gossip_grpc.integrations.django.conf import get_state
 
 
@@ -23,14 +21,6 @@ def is_enabled(name: str, user: object = None, *, default: bool = False) -> bool
         user: a user or a stable ID. Without one, or for an anonymous user, a percentage below 100 means off.
         default: the result if the flag is missing or invalid.
     """
-    value = get_flag(name).strip()
-    try:
-        percentage = int(value.removesuffix("%"))
-    except ValueError:
-        switch = parsing.match_choice(value, ("on", "off"))
-        return default if switch is None else switch == "on"
-    if not 0 <= percentage <= 100:
-        return default
-    if (user_id := getattr(user, "pk", user)) is None:
-        return percentage >= 100
-    return zlib.crc32(f"{name}/{user_id}".encode()) % 100 < percentage
+    state = get_state()
+    user_id, prefix = getattr(user, "pk", user), state.options["FLAGS_PREFIX"]
+    return flags.is_enabled(state.get_flags(), name, user_id, prefix=prefix, default=default)
