@@ -24,7 +24,7 @@ settings.configure(
     SECRET_KEY=secrets.token_hex(),
     INSTALLED_APPS=["gossip_grpc.integrations.django"],
     MIDDLEWARE=["gossip_grpc.integrations.django.rate_limit_middleware"],
-    GOSSIP_GRPC={"RATE_LIMIT": "100/day", "EXEMPT_PATHS": ["/banner"]},
+    GOSSIP_GRPC={"RATE_LIMIT": "100/day", "KEY_PREFIX": "shop/", "EXEMPT_PATHS": ["/banner"]},
 )
 
 

@@ -5,7 +5,7 @@ from fastapi import FastAPI
 from gossip_grpc.integrations.asgi import RateLimitMiddleware
 
 app = FastAPI()
-app.add_middleware(RateLimitMiddleware, rate="100/day")
+app.add_middleware(RateLimitMiddleware, rate="100/day", key_prefix="shop/")
 
 
 @app.get("/")

@@ -15,6 +15,7 @@ from gossip_grpc.client.limiter.engine import OutagePolicy
 from gossip_grpc.client.limiter.limiter import make_rule
 from gossip_grpc.errors import ConfigError, GossipError
 from gossip_grpc.integrations import http_limits
+from gossip_grpc.integrations._application_names import derive_asgi_prefix
 
 __all__ = ["RateLimitMiddleware"]
 
@@ -62,6 +63,7 @@ class RateLimitMiddleware:
         on_outage: what the limiter does while no node is reachable.
         timeout: seconds that a request waits for a node before `on_outage` applies.
         key_prefix: the prefix of the counters. Applications with the same prefix and rate share their limits.
+            Default: `ratelimit/` and a hash of the application's routes.
 
     Raises:
         ConfigError: an argument is invalid. With `add_middleware`, the application's startup fails instead.
@@ -83,7 +85,7 @@ class RateLimitMiddleware:
         sliding: bool = False,
         on_outage: OutagePolicy = "local",
         timeout: float | None = None,
-        key_prefix: str = http_limits.DEFAULT_KEY_PREFIX,
+        key_prefix: str | None = None,
     ) -> None:
         self.app = app
         self._rates = http_limits.RequestRate.parse_many(rate)
@@ -93,6 +95,7 @@ class RateLimitMiddleware:
         if not callable(self._key):
             raise ConfigError(f"key must be a function of the ASGI scope, not {key!r}")
         make_rule(1, 1, sliding)  # validates the flag
+        key_prefix = derive_asgi_prefix(app) if key_prefix is None else key_prefix
         http_limits.check_key_prefix(key_prefix)
         if client and not hasattr(client, "counter"):
             raise ConfigError(f"client must be a Client or a Node, not {client!r}")

@@ -129,7 +129,9 @@ async def test_a_websocket_handshake_is_limited(node):
 async def test_a_shutdown_reports_all_hits_and_the_application_can_start_again(node):
     # The node shares this event loop, so it could not respond to a middleware that blocks.
     with Client(node.client_address) as client:
-        app = RateLimitMiddleware(SITE, "100000/day", client=client, on_outage="raise", timeout=DEADLINE)
+        app = RateLimitMiddleware(
+            SITE, "100000/day", client=client, on_outage="raise", timeout=DEADLINE, key_prefix="ratelimit/"
+        )
         for total in (300, 600):
             async with running(app) as get:
                 for _ in range(300):

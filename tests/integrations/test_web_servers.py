@@ -45,7 +45,7 @@ async def serve_for_development(*command, **environment):
 async def check_shared_limit(node, server):
     """Another host has used 60 of the 100 requests, which no worker can know by itself."""
     avoid_midnight()
-    await node.counter.add("ratelimit/site/100/127.0.0.1", 60, window=DAY)
+    await node.counter.add("shop/site/100/127.0.0.1", 60, window=DAY)
     assert sum(await asyncio.gather(*(server.count_admitted(20) for _ in range(3)))) == 40
 
 

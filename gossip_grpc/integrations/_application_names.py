@@ -1,0 +1,63 @@
+"""Derives the default prefix of an application's rate limits, which all its workers and hosts must agree on.
+
+Module names and paths cannot tell applications apart, because most are `main` in `/app`.
+"""
+
+from __future__ import annotations
+
+import inspect
+from contextlib import suppress
+from hashlib import blake2b
+from typing import Any
+
+from gossip_grpc.errors import ConfigError
+from gossip_grpc.integrations.http_limits import DEFAULT_KEY_PREFIX
+
+_MAX_MIDDLEWARES = 100
+
+
+def build_prefix(*facts: object) -> str:
+    """Return the prefix of the application that these facts describe."""
+    digest = blake2b(repr(facts).encode(errors="replace"), digest_size=4).hexdigest()
+    return f"{DEFAULT_KEY_PREFIX}{digest}/"
+
+
+def derive_asgi_prefix(app: Any) -> str:
+    """Return a prefix from an application's routes, or else from its code.
+
+    Raises:
+        ConfigError: the application has neither, because it is an object of a framework that is unknown here.
+    """
+    for _ in range(_MAX_MIDDLEWARES):
+        app = getattr(app, "__self__", app)  # such as Quart's `asgi_app`
+        if hasattr(app, "routes") or hasattr(app, "url_map"):
+            return build_prefix(_list_routes(app))
+        if not callable(inner := getattr(app, "app", None)):
+            break
+        app = inner
+    code = app if inspect.isfunction(app) else type(app)
+    if code.__module__.startswith("django."):
+        from gossip_grpc.integrations.django.conf import derive_site_prefix  # noqa: PLC0415  Django is optional
+
+        return derive_site_prefix()
+    source = ""
+    with suppress(OSError, TypeError):  # a frozen program has no source
+        source = "" if "-packages" in inspect.getfile(code) else inspect.getsource(code)
+    if not source and not inspect.isfunction(app):
+        raise ConfigError(
+            f"nothing tells this {code.__qualname__} from another application, which would share its limits; pass "
+            "key_prefix, such as 'shop/'"
+        )
+    return build_prefix(code.__qualname__, source)
+
+
+def _list_routes(app: Any) -> list[tuple[str, str]]:
+    """Return the paths and names of the routes of Starlette, FastAPI, Litestar or Quart, with the included ones."""
+    if hasattr(app, "url_map"):
+        return sorted((rule.rule, rule.endpoint) for rule in app.url_map.iter_rules())
+    found = []
+    for route in routes if isinstance(routes := getattr(app, "routes", None), list | tuple) else ():
+        path = str(getattr(route, "path", ""))
+        found.append((path, str(getattr(route, "name", ""))))
+        found += [(path + below, name) for below, name in _list_routes(getattr(route, "original_router", route))]
+    return sorted(found)
