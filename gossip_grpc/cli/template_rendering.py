@@ -9,7 +9,6 @@ from typing import Any
 from jinja2 import Environment, FunctionLoader, StrictUndefined, TemplateSyntaxError, Undefined
 from jinja2.loaders import split_template_path
 
-from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.template_filters import dump_json, haproxy, nginx, quote
 from gossip_grpc.common import input_files, paths
 
@@ -92,7 +91,7 @@ def compile_template(path: Path, functions: Iterable[Callable[..., object]]) -> 
             return None
         changed = file.stat().st_mtime
         if not (text := input_files.read_text(file)).strip() and name == path.name:
-            warn(f"{path} is empty, so the output is empty too")
+            raise TemplateError(f"{path} is empty, as if writing it had failed")
         return text, str(file), lambda: paths.is_file(file) and file.stat().st_mtime == changed
 
     environment = _Environment(

@@ -200,6 +200,7 @@ async def test_a_template_and_what_it_includes_may_come_from_any_editor(node: No
         ("{{ key('motd') | quote }}", (), "there is no key 'motd'"),
         ("{{ key('raw') }}", (), "the value of the key 'raw' is not valid UTF-8"),
         ("{{ key('raw') | tojson }}", (), "the value of the key 'raw' is not valid UTF-8"),
+        (" \n", (), "is empty, as if writing it had failed"),
         ("{% include '../in.j2' %}", (), "../in.j2"),
         ("new", ("--check", "grep -q old {}"), "exited with code 1; keeping the old file"),
         ("new", ("--check", "no-such-program"), "no-such-program cannot be run"),
@@ -434,3 +435,13 @@ async def test_a_key_leaves_the_file_when_it_expires_in_an_outage(tmp_path):
             await until(lambda: "visitor" in out.read_text())
             await node.stop()
             await until(lambda: out.read_text() == "grants/owner")
+
+
+@pytest.mark.real
+async def test_the_command_ends_when_it_can_no_longer_render_the_file(node: Node, tmp_path: Path) -> None:
+    await node.kv.put("banner", "sale")
+    async with running(node, "{{ key('banner') }}", out := tmp_path / "out") as process, asyncio.timeout(DEADLINE):
+        await until(out.exists)
+        await node.kv.put("banner", "sale", ttl=0.1)
+        assert b"there is no key 'banner'" in (await process.communicate())[1]
+    assert (process.returncode, out.read_text()) == (4, "sale")

@@ -20,7 +20,8 @@ from tests.support.ports import free_ports
 from tests.support.processes import DEADLINE
 from tests.support.texts import ORDINARY, SYNTAX, sample_texts, texts
 
-VALUES = sample_texts(200)
+VALUES = [*sample_texts(200), "x" * 4_093]
+ARGUMENTS = [one for one in VALUES if not one.startswith("-") and one not in ("{", "}")]
 
 
 def render(folder, template, values=VALUES):
@@ -65,7 +66,8 @@ async def test_nginx_gets_each_text(tmp_path):
     require_tools("nginx")
     [address], variable = free_ports(1), 'geo $gossip_dollar { default "$"; }'
     assert variable in (ROOT / "docs/discovery.md").read_text()
-    routes = "{% for one in values %}location = /{{ loop.index0 }} { return 200 {{ one | nginx }}; }\n{% endfor %}"
+    route = "location = /{{ loop.index0 }} { return 200 {{ one | nginx(multiline=true) }}; }"
+    routes = f"{{% for one in values %}}{route}\n{{% endfor %}}"
     async with run_nginx(tmp_path, f"{variable} server {{ listen {address}; {render(tmp_path, routes)} }}"):
         assert [body for body, _ in await fetch_all(address, len(VALUES))] == VALUES
 
@@ -73,7 +75,10 @@ async def test_nginx_gets_each_text(tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize(
     ("argument", "values"),
-    [("lf-string {{ one | haproxy }}", ["", *VALUES]), ("string {{ one | haproxy(log_format=false) }}", VALUES)],
+    [
+        ("lf-string {{ one | haproxy(multiline=true) }}", ["", *VALUES]),
+        ("string {{ one | haproxy(log_format=false, multiline=true) }}", ARGUMENTS),
+    ],
 )
 async def test_haproxy_gets_each_text(tmp_path, argument, values):
     require_tools("haproxy")
@@ -84,6 +89,24 @@ async def test_haproxy_gets_each_text(tmp_path, argument, values):
     (tmp_path / "haproxy.cfg").write_bytes((head + rules).encode())
     async with run_program("haproxy", "-f", str(tmp_path / "haproxy.cfg")):
         assert [body for body, _ in await fetch_all(address, len(values))] == values
+
+
+@pytest.mark.parametrize("name", ["nginx", "haproxy", "haproxy(log_format=false)"])
+@pytest.mark.parametrize("value", ["hello\r\nSet-Cookie: a=b", "hello\n", "a\rb"])
+def test_a_value_cannot_begin_another_header(tmp_path, name, value):
+    with pytest.raises(ValueError, match="line break"):
+        render(tmp_path, f"{{{{ values[0] | {name} }}}}", [value])
+
+
+@pytest.mark.parametrize("value", ["-f", "-m", "--", "}"])
+def test_a_value_cannot_be_a_flag_or_the_end_of_an_acl(tmp_path, value):
+    with pytest.raises(ValueError, match="for syntax"):
+        render(tmp_path, "{{ values[0] | haproxy(log_format=false) }}", [value])
+
+
+def test_a_value_that_nginx_would_reject_is_not_written(tmp_path):
+    with pytest.raises(ValueError, match="4,093 bytes"):
+        render(tmp_path, "{{ values[0] | nginx }}", ["x" * 4_094])
 
 
 def test_an_empty_argument_does_not_end_a_line_of_haproxy(tmp_path):
