@@ -60,12 +60,12 @@ def _read_text(path: str) -> str:
 
 
 def _parse_services(path: str, text: str, address: str) -> list[InstanceClaim]:
-    if not text.strip() and path != os.devnull:
-        raise ConfigError(
-            f"services_file: {path}: is empty, as if writing it had failed; if it should have no services, "
-            "write `service = []` into it"
-        )
     table = input_files.parse_toml(path, text)
+    if not table and path != os.devnull:
+        raise ConfigError(
+            f"services_file: {path}: is empty or has only comments, as if writing it had failed; if it should have no "
+            "services, write `service = []` into it"
+        )
     given = table.get("service", [])
     if table.keys() - {"service"} or not isinstance(given, list) or not all(isinstance(one, dict) for one in given):
         raise ConfigError(f"services_file: {path}: the file may contain only [[service]] tables")

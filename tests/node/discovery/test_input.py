@@ -86,6 +86,9 @@ async def test_a_node_does_not_start_with_an_empty_services_file(tmp_path):
             pass
 
 
-def test_the_last_service_of_a_file_can_be_commented_out(tmp_path):
-    (path := tmp_path / "services.toml").write_text('# [[service]]\n# name = "web"\n')
+def test_a_file_with_only_comments_must_say_that_it_has_no_services(tmp_path):
+    (path := tmp_path / "services.toml").write_text("# Generated; do not edit.\n")
+    with pytest.raises(ConfigError, match="has only comments"):
+        definitions.read_services(str(path), "127.0.0.1")
+    path.write_text("# Generated; do not edit.\nservice = []\n")
     assert definitions.read_services(str(path), "127.0.0.1") == []
