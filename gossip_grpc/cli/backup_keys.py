@@ -51,8 +51,6 @@ class BackupReader:
     @property
     def warnings(self) -> list[str]:
         found = [f"skipped {show.format_count(count, 'key')} {why}" for why, count in self._skipped.items()]
-        if not (self._keys or found or self.error):
-            found.append(f"the backup has no key that begins with {self._prefix!r}")
         if self._has_other_data:
             found.append("skipped the counters and sets with this prefix, which only `gossip-grpc restore` restores")
         return found

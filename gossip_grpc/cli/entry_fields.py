@@ -21,7 +21,7 @@ _IGNORED_FIELDS = {"clock", "dot", "written_by", "written_at"}
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
 
 
-def convert_consul_entry(found: object) -> dict[str, Any]:
+def convert_consul_entry(found: object, warn: Callable[[str, str], None]) -> dict[str, Any]:
     """Convert an entry of `consul kv export`. Consul records no type, so a value that is valid UTF-8 becomes text.
 
     Raises:
@@ -31,6 +31,8 @@ def convert_consul_entry(found: object) -> dict[str, Any]:
         raise ValueError('it must be an object such as {"key": "a", "flags": 0, "value": "Yg=="}')
     for name in sorted(found.keys() - _CONSUL_FIELDS):
         raise ValueError(f"{name[:80]!r} is not a field of `consul kv export`, which has key, flags and value")
+    if found.get("flags"):
+        warn("flags", "is not 0, and is dropped. If this is the key of a Consul lock, it becomes a permanent key")
     encoded = "" if found.get("value") is None else found["value"]
     try:
         value: object = b64decode(encoded, validate=True).decode()
@@ -80,7 +82,7 @@ def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None
             f"{parsing.TIMESTAMP_SYNTAX}; use ttl for a relative time",
         )
         if at < parsing.MIN_LIKELY_TIMESTAMP:
-            warn("expires_at", f"is {at:g}, a Unix time in the past, so the entry is skipped. Did you mean ttl?")
+            raise ValueError(f"expires_at is {at:g}, which as a Unix time is long past. Did you mean ttl?")
         return Item(key, value, left, bound) if (left := at - time.time()) > 0 else None
     return Item(key, value, ttl, bound)
 

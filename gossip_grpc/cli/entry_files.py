@@ -92,7 +92,7 @@ class JsonFile(EntryFile):
                     "an array needs --format consul if its values are base64, as in `consul kv export`, or --format "
                     "json if they are text"
                 )
-            yield convert_consul_entry(found) if self._named_format == "consul" else found
+            yield convert_consul_entry(found, self.warn_once) if self._named_format == "consul" else found
 
     def _read_objects(self) -> Iterator[object]:
         decoder = json.JSONDecoder(parse_int=parsing.json_integer)
@@ -109,7 +109,7 @@ class JsonFile(EntryFile):
                 except json.JSONDecodeError as error:
                     if error.pos < len(text):
                         is_foreign = self.position == 1 and not self._named_format and text[place] != "{"
-                        advice = "; for CSV, add --format csv" if is_foreign else ""
+                        advice = "; for CSV with a header, add --format csv" if is_foreign else ""
                         raise ValueError(self._explain_syntax_error(error) + advice) from None
                     text, place = _extend_to_brace(text[place:], lines), 0  # noqa: PLW2901 - continues there
                 else:

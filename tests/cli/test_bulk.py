@@ -152,9 +152,33 @@ async def test_an_expired_entry_leaves_a_renewed_key_alone(node: Node) -> None:
     await node.kv.put("renewed", "new", ttl=600)
     lines = [json.dumps({"key": key, "value": "old", "expires_at": time.time() - 1}) for key in ("renewed", "ended")]
     loaded = await load(node, *lines)
-    assert (loaded.stdout, loaded.stderr) == ("0 entries written\n", "Warning: skipped 2 keys whose TTL has ended\n")
+    assert (loaded.exit_code, loaded.stdout) == (2, "")
+    assert "skipped 2 keys whose TTL has ended" in loaded.stderr
     assert (await node.kv.get("renewed")).value == "new"
     assert node.engine.store.get(Kind.REGISTER, "ended") is None
+
+
+@pytest.mark.parametrize(
+    ("text", "options", "problem"),
+    [
+        ("", "", "the input has no entry"),
+        ("", "--prefix flags/ --dry-run", "the input has no entry"),
+        ("[]", "--format consul", "the input has no entry"),
+        ("key,value", "--format csv", "the input has no entry"),
+        ('{"key": "a", "value": "v"}', "--prefix b", "no entry whose key begins with 'b'"),
+        ('{"key": "a", "value": "v"}', "--skip 1", "no entry after the first 1"),
+        ("key,value,expires_at\na,v,\nb,v,3600", "--format csv", "line 3: expires_at is 3600"),
+    ],
+)
+async def test_input_that_is_empty_or_dropped_is_an_error(node: Node, text: str, options: str, problem: str) -> None:
+    loaded = await load(node, text, options=options)
+    assert (loaded.exit_code, loaded.stdout) == (2, "")
+    assert problem in loaded.stderr
+
+
+async def test_the_flags_of_consul_are_not_dropped_silently(node: Node) -> None:
+    loaded = await load(node, '[{"key": "a", "flags": 42, "value": "Yg=="}]', options="--format consul")
+    assert "flags is not 0, and is dropped" in loaded.stderr
 
 
 async def test_the_position_to_resume_from_counts_expired_entries(node: Node) -> None:

@@ -43,15 +43,6 @@ async def test_a_ttl_with_three_decimals_is_accepted_with_a_warning(node: Node) 
     assert 0 < ((await node.kv.get("a")).expires_at or 0) - time.time() <= 90.5
 
 
-async def test_load_warns_once_about_expiry_times_in_the_past(node: Node) -> None:
-    lines = '{"key": "a", "value": "b", "expires_at": 0}\n' * 3
-    result = await run("kv", "load", "-", "--address", node.client_address, stdin=lines)
-    assert result.stdout == "0 entries written\n"
-    warning, summary = result.stderr.splitlines()
-    assert warning.startswith("Warning: line 1: expires_at is 0")
-    assert summary == "Warning: skipped 3 keys whose TTL has ended"
-
-
 @pytest.mark.parametrize(
     ("field", "problem"),
     [

@@ -90,7 +90,7 @@ async def test_a_backup_restores_a_prefix_with_its_bytes_and_ttls(tmp_path, has_
         assert preview.stdout.endswith("3 keys would change, and 1 would not; nothing was written\n")
         assert await read_all(node) == damaged
 
-        assert "has no key that begins with 'z/'" in (await command(node, "load", backup, "--prefix", "z/")).stderr
+        assert "no entry whose key begins with 'z/'" in (await command(node, "load", backup, "--prefix", "z/")).stderr
         done = await command(node, "load", backup, "--prefix", "x/")
         assert done.stdout == "4 entries written\n"
         assert "skipped 1 key bound to a node" in done.stderr
