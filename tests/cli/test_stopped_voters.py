@@ -51,3 +51,20 @@ async def test_absent_succeeds_after_a_voter_was_forgotten_by_name(tmp_path, mon
         done = await run("members", "forget", "--absent", "--address", last.client_address)
         assert (done.exit_code, done.stdout) == (0, "n1 is forgotten\nn2 is forgotten\n"), done.output
         await last.kv.create("k", "v")
+
+
+async def test_health_names_the_votes_that_a_site_lacks(tmp_path):
+    async with AsyncExitStack() as stack:
+
+        async def start(name, *seeds, disk):
+            settings = config(name, *seeds, data_dir=str(tmp_path / disk), initial_voters=("n0", "n1"))
+            return await stack.enter_async_context(Node(settings))
+
+        first = await start("n0", disk="first")
+        second = await start("n1", first, disk="lost")
+        await until(lambda: all(node.engine.conditions.rules.has_vote() for node in (first, second)))
+        assert (await run("health", "--address", first.client_address)).stdout == "ready\n"
+        await second.stop()
+        await settle(first, await start("n1", first, disk="new"))
+        await until(lambda: first.engine.sync_state.has_majority)
+        assert "lacks the votes of n1" in (await run("health", "--address", first.client_address)).stdout

@@ -2,8 +2,11 @@
 
 from __future__ import annotations
 
+import os
 import time
 from contextlib import suppress
+from io import StringIO
+from pathlib import Path
 from typing import TYPE_CHECKING, Any, NamedTuple
 
 from gossip_grpc.common.srv_names import parse_srv_name
@@ -12,6 +15,8 @@ from gossip_grpc.process.config import addresses
 if TYPE_CHECKING:
     from dns.name import Name
     from dns.resolver import Answer, Resolver
+
+RESOLV_CONF = Path("/etc/resolv.conf")
 
 QUERY_TIMEOUT = 1.0
 """Seconds to wait for one response."""
@@ -49,7 +54,7 @@ def look_up_srv_ranks(address: str) -> dict[str, SrvRank]:
 
     name, server = parse_srv_name(address)
     try:
-        resolver = Resolver(configure=server is None)
+        resolver = Resolver(configure=False) if server else _configure_resolver()
         if server:
             resolver.nameservers, resolver.port = [server[0]], server[1]
         resolver.timeout = QUERY_TIMEOUT
@@ -59,6 +64,25 @@ def look_up_srv_ranks(address: str) -> dict[str, SrvRank]:
         raise OSError(f"{name} has no SRV records") from None
     except DNSException as error:
         raise OSError(f"no DNS server has resolved {name}: {error}") from None
+
+
+def _configure_resolver() -> Resolver:
+    """Follow the C library, which skips an invalid line of `resolv.conf`, and asks 127.0.0.1 if it finds no server."""
+    from dns.exception import DNSException  # noqa: PLC0415  as above
+    from dns.resolver import Resolver  # noqa: PLC0415
+
+    if os.name == "nt":  # dnspython reads the registry
+        return Resolver()
+    lines, fallback = [], "nameserver 127.0.0.1"
+    with suppress(OSError):
+        for line in RESOLV_CONF.read_text("ascii", "replace").split("\n"):
+            with suppress(ValueError, DNSException):
+                Resolver(configure=False).read_resolv_conf(StringIO(f"{fallback}\n{line}"))
+                lines.append(line)
+    has_server = any(line.split()[:1] == ["nameserver"] and line.split()[1:] for line in lines)
+    resolver = Resolver(configure=False)
+    resolver.read_resolv_conf(StringIO("\n".join(lines if has_server else [fallback, *lines])))
+    return resolver
 
 
 def _qualify_name(name: str, resolver: Resolver) -> list[str]:

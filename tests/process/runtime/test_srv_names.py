@@ -17,6 +17,7 @@ from gossip_grpc.client.transport import srv_targets
 from gossip_grpc.errors import ConfigError, InvalidArgumentError, UnavailableError
 from gossip_grpc.node.peers import seeds
 from gossip_grpc.process.runtime.srv_lookup import look_up_srv
+from tests.cli.test_recovery_properties import run
 from tests.conftest import skip_or_fail
 from tests.support.nodes import blocking_cluster, config, until, wait_until
 from tests.support.ports import closed_port
@@ -85,12 +86,33 @@ def configure_system(dns, monkeypatch, tmp_path):
     path = tmp_path / "resolv.conf"
 
     def create_resolver(configure):
-        resolver = Resolver(str(path), configure)
+        resolver = Resolver(configure=configure)
         resolver.port = dns.port
         return resolver
 
     monkeypatch.setattr("dns.resolver.Resolver", create_resolver)
-    return path.write_text
+    monkeypatch.setattr("gossip_grpc.process.runtime.srv_lookup.RESOLV_CONF", path)
+    return lambda text: path.write_text(text, "latin-1")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(
+    "text",
+    ["# Büro\nnameserver 127.0.0.1", "nameserver 127.0.0.1\nnameserver dns.example", "nameserver\nsearch a..b", ""],
+)
+def test_a_configuration_that_the_c_library_accepts_is_usable(dns, configure_system, text):
+    configure_system(text)
+    dns.serve(f"--srv-host={NAME},node.test,1")
+    assert look_up_srv(f"srv:{NAME}") == {"127.0.0.1:1": 0}
+
+
+@pytest.mark.real
+async def test_the_command_health_resolves_a_name(dns):
+    async with Node(config()) as node:
+        dns.serve(f"--srv-host={NAME},node.test,{node.client_address.rpartition(':')[2]}")
+        assert (await run("health", "--address", dns.name)).stdout == "ready\n"
+        missing = await run("health", "--address", dns.name.replace("_gossip", "_other"))
+    assert (missing.exit_code, "does not resolve" in missing.stderr) == (3, True)
 
 
 @pytest.mark.real

@@ -14,7 +14,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
-from gossip_grpc.node.server.diagnostics.majority import describe_lost_majority
+from gossip_grpc.node.server.diagnostics.majority import describe_lost_votes
 from gossip_grpc.node.server.methods import host_of
 from gossip_grpc.node.server.running_node import RunningNode
 
@@ -55,7 +55,7 @@ STOPPING = Health(started=True, ready=False, description="is stopping")
 def health_of(engine: Engine) -> Health:
     stage = engine.stage
     words = _STAGE_DESCRIPTIONS.get(stage) or f"waits for its cluster: {engine.view.lifecycle.describe_wait()}"
-    problems = [problem for problem in (engine.sync_state.problem, describe_lost_majority(engine)) if problem]
+    problems = [problem for problem in (engine.sync_state.problem, describe_lost_votes(engine)) if problem]
     if stage is Stage.READY and problems:
         words += f", but {', and '.join(problems)}"
     loads = stage is Stage.JOINING and engine.view.lifecycle.joining.is_fetching
@@ -107,7 +107,7 @@ class HealthServicer:
         if (node := self.node) is not None:  # a probe needs no token, so it cannot call GetStatus
             state = node.sync_state
             metadata |= {"gossip-sync-status": state.status.lower(), "gossip-sync-problem": state.problem}
-            if problem := describe_lost_majority(node.engine):
+            if problem := describe_lost_votes(node.engine):
                 metadata["gossip-majority-problem"] = problem
             if VOTE in dict(context.invocation_metadata() or ()):
                 metadata[VOTE] = "counts" if node.engine.conditions.rules.has_vote() else "pending"

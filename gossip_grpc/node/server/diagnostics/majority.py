@@ -34,6 +34,17 @@ def describe_lost_majority(engine: Engine) -> str:
     )
 
 
+def describe_lost_votes(engine: Engine) -> str:
+    """Like `describe_lost_majority`, but also if only the site's conditional writes lack their majority."""
+    if problem := describe_lost_majority(engine):
+        return problem
+    rules = engine.conditions.rules
+    if not (engine.ready and rules.voters.clock and (missing := rules.list_missing_voters())):
+        return ""
+    names = ", ".join(missing[:MAX_NAMED_VOTERS]) + ", ..." * (len(missing) > MAX_NAMED_VOTERS)
+    return f"rejects conditional writes, because its site lacks the votes of {names}; see `gossip-grpc status`"
+
+
 def describe_majority_problem(engine: Engine) -> str:
     """Why jobs that need a majority must not run, to follow "the node". Empty if they may.
 
