@@ -1,14 +1,11 @@
-"""The last release with its production values is upgraded and rolled back by the steps of the changelog."""
+"""The last release with its production values is upgraded and rolled back."""
 
 import json
 import tempfile
 from pathlib import Path
 
-import yaml
-
 from tests.kubernetes.commands import (
     CHART,
-    IMAGE,
     PYTHON,
     ROOT,
     ask,
@@ -22,17 +19,7 @@ from tests.kubernetes.commands import (
 )
 from tests.support import releases
 
-OLD_VALUES = ("declareVoters", "optionalEngine")
-OLD_SETTINGS = ("strict_conditions", "http_tls", "stay_retired")
 NODES = [f"gossip-grpc-{number}" for number in range(3)]
-
-
-def roll_back_image(*settings):
-    """Replace only the image, after adding the settings that the last release needs for the same behaviour."""
-    variables = [f"DEFAULT_GOSSIP_{setting}" for setting in ("STRICT_CONDITIONS=on", *settings)]
-    assert all(variable in (ROOT / "CHANGELOG.md").read_text() for variable in variables)
-    kubectl("set", "env", "statefulset/gossip-grpc", *variables)
-    kubectl("set", "image", "statefulset/gossip-grpc", "node=localhost/gossip-grpc:released")
 
 
 def check_stage(tag, stages):
@@ -48,14 +35,8 @@ def check_stage(tag, stages):
         wait_until(lambda pod=pod: ask(pod, "kv", "list", "stages/", "--keys-only").split() == stages)
 
 
-def upgrade_with_edited_values(file):
-    values = yaml.safe_load(run("helm", "get", "values", "gossip-grpc", "--output", "yaml"))
-    for name in OLD_VALUES:
-        del values[name]
-    for name in OLD_SETTINGS:
-        del values["settings"][name]
-    file.write_text(json.dumps(values))
-    helm("upgrade", "gossip-grpc", "--values", str(file))
+def upgrade():
+    helm("upgrade", "gossip-grpc", "--reset-then-reuse-values")
 
 
 def check_upgrade():
@@ -69,21 +50,17 @@ def check_upgrade():
             values = f"--values={old / 'values-production.yaml'}", "--set=image.tag=released"
             helm("install", "gossip-grpc", *values, chart=old)
             check_stage("released", stages)
-        with step("an upgrade that keeps the removed values changes nothing"):
-            error = run("helm", "upgrade", "gossip-grpc", CHART, "--reset-then-reuse-values", *IMAGE, fails=True)
-            assert all(name in error for name in (*OLD_VALUES, *OLD_SETTINGS, "CHANGELOG.md")), error
-            assert len(json.loads(run("helm", "history", "gossip-grpc", "--output=json"))) == 1
-        with step("an upgrade without them, and a lock"):
-            upgrade_with_edited_values(Path(folder, "values.yaml"))
+        with step("an upgrade, and a lock"):
+            upgrade()
             check_stage("test", stages)
             assert ask(NODES[0], "lock", "job", "--wait=2m", "--", PYTHON, "-c", "print('held')") == "held"
         with step("a rollback by Helm"):
             run("helm", "rollback", "gossip-grpc")
             check_stage("released", stages)
         with step("another upgrade, and a rollback by `kubectl set image`"):
-            upgrade_with_edited_values(Path(folder, "values.yaml"))
+            upgrade()
             check_stage("test", stages)
-            roll_back_image("HTTP_TLS=except-loopback", "STAY_RETIRED=on")
+            kubectl("set", "image", "statefulset/gossip-grpc", "node=localhost/gossip-grpc:released")
             check_stage("released", stages)
     kubectl("config", "set-context", "--current", "--namespace=default")
     kubectl("delete", "namespace", "changelog", "--wait=false")

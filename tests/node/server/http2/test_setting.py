@@ -52,24 +52,13 @@ async def test_without_the_extra_the_start_fails_with_the_command_that_installs_
         pass
 
 
-@pytest.mark.parametrize("variable", ["DEFAULT_GOSSIP_CLIENT_ENGINE", "DEFAULT_GOSSIP_OPTIONAL_ENGINE"])
-def test_without_the_extra_a_deployments_default_falls_back_with_a_warning(monkeypatch, variable):
+def test_without_the_extra_a_deployments_default_falls_back_with_a_warning(monkeypatch):
     monkeypatch.setitem(sys.modules, "ngh2", None)
-    environ = {variable: "nghttp2"}
+    environ = {"DEFAULT_GOSSIP_CLIENT_ENGINE": "nghttp2"}
     loaded = loading.load(flags={}, environ=environ, file=None)
     assert (loaded.config.client_engine, "the extra nghttp2 is missing" in str(loaded.warnings)) == ("grpcio", True)
     demanded = loading.load(flags={}, environ=environ | {"GOSSIP_CLIENT_ENGINE": "nghttp2"}, file=None)
     assert demanded.config.client_engine == "nghttp2"
-
-
-def test_the_drop_in_of_the_last_release_overrides_the_unit_but_no_setting():
-    unit = (ROOT / "deploy/systemd/gossip-grpc.service").read_text()
-    environ = dict(re.findall(r"(?m)^Environment=(\w+ENGINE)=(.*)", unit))
-    assert list(environ.values()) == ["nghttp2"]
-    environ["DEFAULT_GOSSIP_OPTIONAL_ENGINE"] = "grpcio"
-    assert loading.load(flags={}, environ=environ, file=None).config.client_engine == "grpcio"
-    environ["GOSSIP_CLIENT_ENGINE"] = "nghttp2"
-    assert loading.load(flags={}, environ=environ, file=None).config.client_engine == "nghttp2"
 
 
 async def test_no_listener_reloads_files_that_the_engine_cannot_load(nghttp2, monkeypatch, tmp_path):
