@@ -15,6 +15,7 @@ from typing import IO, NamedTuple
 from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.permissions import give_to_directory_owner
 from gossip_grpc.core.model.changes import DiskChanges, OriginState, StoredRecord
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Origin
 from gossip_grpc.errors import ConfigError, LocalError, Reason
 from gossip_grpc.node.storage import files, schema
@@ -223,6 +224,9 @@ def _assign_owner(database: Path, node_id: str | None, cluster: str | None) -> H
         )
         if head.cluster != original.cluster:
             schema.forget_members(connection)
+            # Instances, their maintenance and locks belong to the old cluster's machines.
+            reserved = Kind.REGISTER, RESERVED_PREFIX, chr(ord(RESERVED_PREFIX) + 1)
+            connection.execute("DELETE FROM records WHERE kind = ? AND key >= ? AND key < ?", reserved)
         schema.write_head(connection, head)
         remove_log_marker(connection)
         connection.execute("COMMIT")

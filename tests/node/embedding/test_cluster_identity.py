@@ -103,3 +103,13 @@ async def test_a_copy_of_a_single_node_cluster_stops_beside_its_original(tmp_pat
             await until(lambda: copy.failure)
             assert f"another node runs as a, at {original.peer_address}" in str(copy.failure)
         assert await original.counter.add("jobs") == 2
+
+
+async def test_a_copy_in_another_cluster_has_the_keys_but_no_maintenance(tmp_path: Path) -> None:
+    async with Node(config("a", data_dir=str(tmp_path / "old"))) as node:
+        await node.kv.put("flag", "on")
+        await node.start_maintenance(node_id="a", reason="new disk")
+    backups.restore(tmp_path / "old" / "state.db", tmp_path / "new", cluster="staging")
+    async with Node(config("a", cluster="staging", data_dir=str(tmp_path / "new"))) as node:
+        await node.renew("web", 80)
+        assert (len(await node.resolve("web")), (await node.kv.get("flag")).value) == (1, "on")
