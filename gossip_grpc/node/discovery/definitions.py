@@ -135,7 +135,7 @@ class ServicesFile:
             await asyncio.sleep(FILE_POLL_INTERVAL)
 
     async def _poll_file(self) -> None:
-        """Apply a changed file or default address, and restore services that a client has deregistered."""
+        """Apply a changed file or address, and restore services that were deregistered while this node seemed down."""
         before, self._content = self._content, await self._read_file()
         present = self._content, await self._address()
         is_new = present != self._applied
@@ -210,11 +210,11 @@ def _parse_service(given: Mapping[str, Any], address: str) -> InstanceClaim:
     )
     check = given.get("check")
     if check is None:
-        return InstanceClaim(instance, None, "")
+        return InstanceClaim(instance, None, "", is_from_file=True)
     asked = {"target": check} if isinstance(check, str) else check
     if not isinstance(asked, Mapping):
         raise ValueError('check must be a string such as "http:///health", or a table')
-    return InstanceClaim(instance, _parse_check(asked, instance), repr(asked))
+    return InstanceClaim(instance, _parse_check(asked, instance), repr(asked), is_from_file=True)
 
 
 def _parse_check(given: Mapping[str, Any], instance: discovery_pb2.Instance) -> CheckPlan:

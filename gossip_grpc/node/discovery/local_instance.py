@@ -31,6 +31,7 @@ class InstanceClaim(NamedTuple):
         holder_ids: the holders for which the claim stands in the instance's record.
         is_in_process: whether the holder is part of the node's process.
         is_unique: whether no later registration has the same holder, so that a deregistration is final for it.
+        is_from_file: whether the holder is the node's services file.
     """
 
     instance: discovery_pb2.Instance
@@ -40,6 +41,7 @@ class InstanceClaim(NamedTuple):
     holder_ids: frozenset[int] = frozenset([merge.UNNAMED_HOLDER])
     is_in_process: bool = True
     is_unique: bool = False
+    is_from_file: bool = False
 
     @property
     def is_draining(self) -> bool:
@@ -144,6 +146,7 @@ class LocalInstance:
         stored.stored_first_incarnation = first_incarnation
         stored.stored_is_unattended = self.phase is Phase.RESTORED
         stored.stored_is_in_process = all(claim.is_in_process for claim in claims)
+        stored.stored_is_from_file = any(claim.is_from_file for claim in claims)
         if (timed := self.claims.get(TTL_CLAIM)) and timed.check_spec:  # no client resends this check after a restart
             stored.stored_check.CopyFrom(cast("discovery_pb2.Check", timed.check_spec))
         return instances.encode_instance(stored)

@@ -1027,14 +1027,15 @@ async def test_a_partly_written_file_removes_no_service(
     assert writes(node) == written
 
 
-async def test_a_deregistered_service_returns_until_it_is_removed_from_the_file(
-    following: tuple[Node, Path], caplog: pytest.LogCaptureFixture
-) -> None:
+async def test_a_service_of_the_file_is_deregistered_only_by_the_file(following: tuple[Node, Path]) -> None:
     node, file = following
-    assert await node.deregister("db", 5432)
-    await until_logged(caplog, "re-registered services of the file")
+    async with Node(config("other", node)) as other:
+        await other.wait_ready()
+        await seen(other, "db", at(5432))
+        for asked in node, other:
+            with pytest.raises(InvalidArgumentError, match=f"services file of {node.config.node_id} lists"):
+                await asked.deregister("db", 5432, address="127.0.0.1")
     await seen(node, "db", at(5432))
-    assert logged(caplog, "db at 127.0.0.1:5432") == 1
     file.write_text("service = []")
     await seen(node, "db", at())
 

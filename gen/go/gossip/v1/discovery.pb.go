@@ -248,9 +248,11 @@ type Instance struct {
 	StoredFirstIncarnation uint64 `protobuf:"varint,36,opt,name=stored_first_incarnation,json=storedFirstIncarnation,proto3" json:"stored_first_incarnation,omitempty"`
 	// Only in stored records: the health of an instance with a `hold`. Its `health` is unset, so that release 0.12.0, which
 	// would list it beyond the hold, takes the record for invalid.
-	StoredHealth  InstanceHealth `protobuf:"varint,37,opt,name=stored_health,json=storedHealth,proto3,enum=gossip.v1.InstanceHealth" json:"stored_health,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	StoredHealth InstanceHealth `protobuf:"varint,37,opt,name=stored_health,json=storedHealth,proto3,enum=gossip.v1.InstanceHealth" json:"stored_health,omitempty"`
+	// Only in stored records: the node's services file lists the instance, so it cannot be deregistered.
+	StoredIsFromFile bool `protobuf:"varint,38,opt,name=stored_is_from_file,json=storedIsFromFile,proto3" json:"stored_is_from_file,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *Instance) Reset() {
@@ -428,6 +430,13 @@ func (x *Instance) GetStoredHealth() InstanceHealth {
 		return x.StoredHealth
 	}
 	return InstanceHealth_INSTANCE_HEALTH_UNSPECIFIED
+}
+
+func (x *Instance) GetStoredIsFromFile() bool {
+	if x != nil {
+		return x.StoredIsFromFile
+	}
+	return false
 }
 
 // The hold of a lock (see LockService) on which an instance depends.
@@ -2565,7 +2574,7 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xc3\a\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xf2\a\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2589,7 +2598,8 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x14stored_is_in_process\x18\" \x01(\bR\x11storedIsInProcess\x12J\n" +
 	"\rstored_stamps\x18# \x03(\v2%.gossip.v1.Instance.StoredStampsEntryR\fstoredStamps\x128\n" +
 	"\x18stored_first_incarnation\x18$ \x01(\x04R\x16storedFirstIncarnation\x12>\n" +
-	"\rstored_health\x18% \x01(\x0e2\x19.gossip.v1.InstanceHealthR\fstoredHealth\x1a?\n" +
+	"\rstored_health\x18% \x01(\x0e2\x19.gossip.v1.InstanceHealthR\fstoredHealth\x12-\n" +
+	"\x13stored_is_from_file\x18& \x01(\bR\x10storedIsFromFile\x1a?\n" +
 	"\x11StoredStampsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"8\n" +

@@ -158,9 +158,21 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
 
     def _deregister_instance(self, key: str, node_id: str | None) -> dict[str, Any]:
         """Deregister an instance at one node, or at all if `node_id` is None. Returns the fields of the response."""
+        store = self._node.engine.store
+        for one in instances.describe_records(store, store.leases.find_instance_records(key)):
+            owner = one.record.origin.node_id
+            if (
+                one.is_attended
+                and node_id in (None, owner)
+                and instances.stored_instance(one.record).stored_is_from_file
+            ):
+                raise LocalError(
+                    f"the services file of {owner} lists this instance, and would register it again; remove it from "
+                    "that file, or take it out of lookups with `gossip-grpc service maintenance`"
+                )
         written = self._registry.deregister(key, node_id)
         session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
-        listed_at = instances.find_listing_nodes(self._node.engine.store, key)
+        listed_at = instances.find_listing_nodes(store, key)
         return {"found": bool(written), "session": session, "listed_at": listed_at}
 
     async def Resolve(
