@@ -1310,7 +1310,7 @@ def test_a_write_that_needs_capacity_is_rejected_at_the_limit(verb: str) -> None
     NEW_RECORDS[verb](full_engine(room=1), 2.0)
     engine = full_engine(room=0)
     before = engine.store.digest()
-    with pytest.raises(LimitError, match=r"holds 6 records, and max_records is 6; .* Raise the limit") as caught:
+    with pytest.raises(LimitError, match=r"holds 6 records, and max_records is 6; .* raise the limit") as caught:
         NEW_RECORDS[verb](engine, 2.0)
     assert caught.value.reason is Reason.RECORD_LIMIT
     assert engine.store.digest() == before

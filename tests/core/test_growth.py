@@ -8,7 +8,6 @@ import pytest
 
 from bench import size
 from gossip_grpc.core.engine import Engine, EngineSettings
-from gossip_grpc.core.maintenance import RECEIPTS_EVICTED_EVENT
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import PushRequest
 from gossip_grpc.core.model.limits import Limits
@@ -158,16 +157,6 @@ def test_nodes_that_overload_their_seeds_join_without_an_accusation() -> None:
     world.run()
     assert found == {MemberState.ALIVE}
     assert {len(host.store.members()) for host in world.live_hosts()} == {30}
-
-
-def test_early_eviction_of_receipts_is_logged_once() -> None:
-    cluster = VirtualCluster()
-    cluster.add("n0", EngineSettings(limits=Limits(max_receipts=2)))
-    for _ in range(6):
-        cluster.act("n0", lambda engine, now: engine.writes.add("c", 1, now, request_id=str(now)))
-        cluster.pass_time(5.0)
-    (notice,) = [notice for _, notice in cluster.told if notice.event == RECEIPTS_EVICTED_EVENT]
-    assert 10 <= notice.facts["known_for_seconds"] <= 12
 
 
 def test_a_node_full_of_large_values_reports_how_many_it_holds() -> None:

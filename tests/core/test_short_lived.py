@@ -18,12 +18,11 @@ from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.core.model.records import Deletion, Epoch, Kind, Member, Origin, Record, Window
 from gossip_grpc.core.model.timers import EXPIRED_RETENTION
 from gossip_grpc.core.model.tombstones import Tombstones
-from gossip_grpc.core.replica import deltas, garbage
+from gossip_grpc.core.replica import capacity, deltas, garbage
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.replica.usage import DataType
 from gossip_grpc.core.sync.inbound import InboundDelta
-from gossip_grpc.core.writing import writes
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError, NotReadyError, Reason
 from gossip_grpc.node.wire import digests
@@ -361,7 +360,7 @@ def test_a_void_to_a_live_share_revives_a_dead_bundle() -> None:
 
 
 def test_application_data_cannot_block_services_or_events(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(writes, "SERVICE_RESERVE", 2)
+    monkeypatch.setattr(capacity, "SERVICE_RESERVE", 2)
     engine = start(limits=Limits(max_records=20))
     engine.writes.put_many([PutEntry(f"k{number}", "v") for number in range(20)], 0.0)
     engine.writes.put_many([PutEntry(f"\0web/{number}", b"", node_bound=True) for number in range(2)], 0.0)
@@ -375,14 +374,6 @@ def test_application_data_cannot_block_services_or_events(monkeypatch: pytest.Mo
         with pytest.raises(LimitError):
             call()  # type: ignore[no-untyped-call]
     assert held(engine.store) == {"keys": 20, "services": 2, "events": 1}
-
-
-def test_receipts_with_long_keys_are_bounded_in_bytes() -> None:
-    engine = start(limits=Limits(max_receipts=100))
-    for number in range(100):
-        engine.writes.add("k" * 4_000, 1, 0.0, request_id=f"r{number}")
-    run_until(engine, 2.0)
-    assert len(engine.store.receipts) == 22
 
 
 def test_a_node_without_peers_keeps_a_bounded_number_of_bytes_for_them() -> None:

@@ -45,8 +45,6 @@ data:
   GOSSIP_CLIENT_ACCEPTORS: "16"
   # Serves clients with much less CPU. An image that lacks this engine uses grpcio.
   GOSSIP_CLIENT_ENGINE: nghttp2
-  # Half of the memory limit. Clients, responses and syncs need the rest.
-  GOSSIP_MAX_DATA_BYTES: "1342177280"
   # Pods use the node on their own machine, so their instances must disappear with that machine.
   GOSSIP_FAILOVER_GRACE: "0"
 

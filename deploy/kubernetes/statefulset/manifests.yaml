@@ -63,8 +63,6 @@ data:
   GOSSIP_CLIENT_ACCEPTORS: "16"
   # Serves clients with much less CPU. An image that lacks this engine uses grpcio.
   GOSSIP_CLIENT_ENGINE: nghttp2
-  # Half of the memory limit. Clients, responses and syncs need the rest.
-  GOSSIP_MAX_DATA_BYTES: "1342177280"
 
 ---
 # Nodes find their peers through this Service. It includes pods that are not ready, because they need a peer to become ready.

@@ -65,7 +65,7 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
     event: Any = _UnfrozenEvent()
     has = response.HasField
     event.kind = kind = _read_kv_kind(response.kind)
-    event.key, event.clock = response.key, response.clock
+    event.key, event.clock, event.root_clock = response.key, response.clock, response.root_clock
     event.token, event.cause = response.resume_token, response.cause
     event.entry = entry = read_entry(response.entry) if has("entry") else None
     event.old_value = read_value(response.old_value) if has("old_value") else None
@@ -82,10 +82,10 @@ def _read_snapshot(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) -> Snap
     if len(messages) < len(batch):
         return None
     events, kind = SnapshotEvents[KeyValueEvent](), KeyValueEventKind.SNAPSHOT
-    for entry in read_entries(messages):
+    for entry, response in zip(read_entries(messages), batch, strict=True):
         event: Any = _UnfrozenEvent()
         event.kind, event.key, event.entry = kind, entry.key, entry
-        event.dot, event.clock = entry.dot, entry.clock
+        event.dot, event.clock, event.root_clock = entry.dot, entry.clock, response.root_clock
         event.token = event.cause = ""
         event.old_value = event.happened_at = event.sync = None
         event.old_value_omitted = event.batch_continues = False

@@ -38,10 +38,16 @@ class KeyVersion(NamedTuple):
 
     dot: Dot | None
     clock: int
+    root_clock: int = 0
 
 
-type _FlatVersion = tuple[str, int, int, int]
-"""A `KeyVersion` as node ID, generation, sequence and clock. The garbage collector stops scanning a plain tuple."""
+def _rank_of(write: KeyVersion | AcknowledgedWrite) -> tuple[int, int]:
+    """Orders the writes of a key as the nodes do: a conditional write competes at the clock of its root."""
+    return write.root_clock or write.clock, write.clock
+
+
+type _FlatVersion = tuple[str, int, int, int, int]
+"""A `KeyVersion` as node ID, generation, sequence and clocks. The garbage collector stops scanning a plain tuple."""
 
 
 class SnapshotChunk(NamedTuple):
@@ -67,7 +73,7 @@ def read_snapshot_chunk(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) ->
         if entry.HasField("expire_time"):
             expiries[key] = read_seconds(entry.expire_time)
         values[key] = value.text or read_value(value)
-        versions[key] = intern(writer.node_id), writer.generation, dot.sequence, response.clock
+        versions[key] = intern(writer.node_id), writer.generation, dot.sequence, response.root_clock, response.clock
     return SnapshotChunk(values, versions, expiries)
 
 
@@ -83,6 +89,7 @@ class AcknowledgedWrite(NamedTuple):
     clock: int
     acknowledged_at: float
     expires_at: float | None = inf
+    root_clock: int = 0
 
 
 def writes_of(request: object, response: Any) -> Iterator[AcknowledgedWrite]:
@@ -120,7 +127,8 @@ def _writes_of_apply(request: kv_pb2.KeyValueServiceApplyRequest, response: Any)
     now = time.monotonic()
     for key, value, expires_at in changes:
         dot = read_dot(response.dots[key]) if key in response.dots else None
-        yield AcknowledgedWrite(key, value, dot, response.session.clock, now, expires_at)
+        root_clock = response.root_clocks.get(key, 0)
+        yield AcknowledgedWrite(key, value, dot, response.session.clock, now, expires_at, root_clock)
 
 
 class BatchCollector:
@@ -159,7 +167,7 @@ class Replica:
     def apply(self, event: KeyValueEvent) -> bool:
         """Apply an event. Returns whether the key's value has changed."""
         value, expires_at = (None, None) if event.entry is None else (event.entry.value, event.entry.expires_at)
-        return self._set_value(event.key, value, KeyVersion(event.dot, event.clock), expires_at)
+        return self._set_value(event.key, value, KeyVersion(event.dot, event.clock, event.root_clock), expires_at)
 
     def copy_live_values(self) -> dict[str, Value]:
         """The values that have not expired."""
@@ -196,7 +204,7 @@ class Replica:
         changed = []
         for key in [*unsynced._versions, *unsynced._deletions] if keys is None else keys:
             version, held = unsynced._version_of(key), self._version_of(key)
-            if version is None or version.clock <= self._synced_clock or (held and version.clock < held.clock):
+            if version is None or version.clock <= self._synced_clock or (held and _rank_of(version) < _rank_of(held)):
                 continue
             if self._set_value(key, unsynced.values.get(key), version, unsynced.expiries.get(key)):
                 changed.append(key)
@@ -206,8 +214,8 @@ class Replica:
         version = self._versions.get(key) or self._deletions.get(key)
         if version is None or isinstance(version, KeyVersion):
             return version
-        node_id, generation, sequence, clock = version
-        return KeyVersion(Dot(Origin(node_id, generation), sequence), clock)
+        node_id, generation, sequence, root_clock, clock = version
+        return KeyVersion(Dot(Origin(node_id, generation), sequence), clock, root_clock)
 
     def _set_value(self, key: str, value: Value | None, version: KeyVersion, expires_at: float | None) -> bool:
         # A key that reads have hidden is a change when it is renewed.
@@ -239,7 +247,7 @@ class Replica:
         if write.dot and version.dot and version.dot.origin == write.dot.origin:
             return version.dot.sequence >= write.dot.sequence
         # After a delete that found nothing, the node's clock may be that of the value which it has seen expire.
-        return version.clock >= write.clock + (write.dot is None)
+        return _rank_of(version) > _rank_of(write) if write.dot is None else _rank_of(version) >= _rank_of(write)
 
 
 class MirrorContents:
@@ -328,7 +336,7 @@ class MirrorContents:
         with self._changing():
             for write in writes:
                 earlier = self._overlay.get(write.key)
-                if earlier is not None and earlier.clock > write.clock:
+                if earlier is not None and _rank_of(earlier) > _rank_of(write):
                     continue  # concurrent calls may return in any order
                 if self.replica.has_write(write):
                     self._overlay.pop(write.key, None)

@@ -8,12 +8,16 @@ import sys
 import time
 from collections.abc import Callable
 from contextlib import suppress
+from itertools import product
 from pathlib import Path
 
 CPU_TIME_TTL = 0.0005
 """Seconds for which a work clock reuses a reading of the CPU time, and so its largest error."""
 
 HAS_THREAD_NAMES = sys.platform == "linux"
+
+_ADDRESSES, _RESIDENT, _DATA = 0, 1, 5
+"""The fields of /proc/self/statm that `ulimit -v`, a control group and `ulimit -d` limit."""
 
 
 def resident_bytes() -> int:
@@ -22,23 +26,46 @@ def resident_bytes() -> int:
         import psutil
 
         return int(psutil.Process().memory_info().rss)
+    return _read_statm(_RESIDENT)
+
+
+def _read_statm(field: int) -> int:
     try:
-        return int(Path("/proc/self/statm").read_bytes().split()[1]) * mmap.PAGESIZE
+        return int(Path("/proc/self/statm").read_bytes().split()[field]) * mmap.PAGESIZE
     except OSError:
         return 0
 
 
-def memory_limit() -> int:
-    """Return the bytes that this process may use: the machine's memory, or on Linux a lower limit of the process."""
-    if sys.platform != "linux":
-        import psutil
+class MemoryLimits:
+    """The limits on this process's memory, as they were at its creation."""
 
-        return int(psutil.virtual_memory().total)
-    import resource
+    def __init__(self) -> None:
+        if sys.platform != "linux":
+            import psutil
 
-    limits = [resource.getrlimit(kind)[0] for kind in (resource.RLIMIT_AS, resource.RLIMIT_DATA)]
-    limits += [os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE, *read_cgroup_limits(Path("/"))]
-    return min(limit for limit in limits if limit > 0)
+            self._limits = {_RESIDENT: int(psutil.virtual_memory().total)}
+            return
+        import resource
+
+        limits = {
+            _RESIDENT: min([os.sysconf("SC_PHYS_PAGES") * mmap.PAGESIZE, *read_cgroup_limits(Path("/"))]),
+            _ADDRESSES: resource.getrlimit(resource.RLIMIT_AS)[0],
+            _DATA: resource.getrlimit(resource.RLIMIT_DATA)[0],
+        }
+        self._limits = {field: limit for field, limit in limits.items() if limit > 0}
+
+    @property
+    def smallest(self) -> int:
+        """The bytes that this process may use: the machine's memory, or on Linux a lower limit of the process."""
+        return min(self._limits.values())
+
+    def measure_tightest(self) -> tuple[int, int]:
+        """Return the used and the allowed bytes of the limit that is closest to being reached."""
+        uses = [
+            (resident_bytes() if field == _RESIDENT else _read_statm(field), limit)
+            for field, limit in self._limits.items()
+        ]
+        return max(uses, key=lambda use: use[0] / use[1])
 
 
 def read_cgroup_limits(root: Path) -> list[int]:
@@ -47,8 +74,9 @@ def read_cgroup_limits(root: Path) -> list[int]:
     with suppress(OSError):
         for line in (root / "proc/self/cgroup").read_text(encoding="utf-8", errors="replace").splitlines():
             _, controller, group = line.split(":", 2)
-            name = "memory.limit_in_bytes" if controller else "memory.max"
-            for folder in (Path(group), *Path(group).parents):
+            # Above `memory.high` the kernel throttles the process, which is as good as ending it.
+            names = ["memory.limit_in_bytes"] if controller else ["memory.max", "memory.high"]
+            for folder, name in product((Path(group), *Path(group).parents), names):
                 with suppress(OSError, ValueError):  # another controller, a hidden ancestor, or "max"
                     limits.append(int((root / f"sys/fs/cgroup/{controller}{folder}" / name).read_bytes()))
     return limits

@@ -4,6 +4,8 @@ Every write of a key carries a timestamp: (Lamport clock, node ID, generation). 
 one with the higher timestamp. Timestamps are totally ordered, so all nodes pick the same winner, in whatever order the
 writes arrive. A delete writes a tombstone, which competes like any other value.
 
+A touch and a conditional write compete with the timestamp of the write that they build on (replica/lineages.py).
+
 "Last" refers to the Lamport clock (lamport.py). A write always replaces the values that its node had seen. Of two
 concurrent writes one is discarded: the earlier one, as far as the clock follows wall time and the wall clocks agree.
 
@@ -38,6 +40,7 @@ class LWWRegisters:
 
     Attributes:
         keys: the keys that are visible to clients, sorted.
+        has_touches: whether any key has been touched, as far as this store has seen.
         on_replaced: if set, is called with the old and the new write whenever a key's record changes, except for new
             keys that are merged in bulk. The new one is None if no known write has caused the change. A write that
             arrives after its successor counts as replaced by the key's current one.
@@ -46,6 +49,7 @@ class LWWRegisters:
 
     def __init__(self, records: dict[str, Record], leases: Leases, changes: ChangeLog) -> None:
         self.keys = SortedKeys()
+        self.has_touches = False
         self.on_replaced: Callable[[Record | None, Record | None], None] | None = None
         self.on_reserved_change: Callable[[str, Record | None], None] | None = None
         self._records = records
@@ -95,6 +99,8 @@ class LWWRegisters:
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
         """Update the visible keys and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
         key = cause.slot
+        if cause.lineage is not None and cause.is_touch:
+            self.has_touches = True
         was_visible = old is not None and (
             self._leases.remove_lease(old) if type(old.content) is Lease else old.content is not None
         )
@@ -125,7 +131,7 @@ class LWWRegisters:
 
     def on_late_write(self, late: Record, current: Record | None) -> None:
         """Report a write that was superseded before it arrived, and so never enters its slot."""
-        if self.on_replaced is not None:
+        if self.on_replaced is not None and not late.is_touch:
             self.on_replaced(late, current)
 
     def on_visibility(self, record: Record, cause: UpdateCause) -> None:
@@ -167,6 +173,7 @@ class LWWRegisters:
             if (
                 record.origin is not origin
                 or not (is_expiring_value(record) if has_ttl else type(record.content) in PLAIN_TYPES)
+                or record.lineage is not None
                 or key in existing
                 or key in run
                 or sequence <= last_sequence
@@ -226,6 +233,7 @@ def is_lost_update(received: Record, held: Record, own: Origin) -> bool:
         and held.kind is _REGISTER
         and received.origin.node_id != own.node_id
         and received.content != held.content
+        and not (received.is_touch or held.is_touch)
         and not held.slot.startswith(RESERVED_PREFIX)
     )
 

@@ -5,7 +5,7 @@ This module only looks records up. core/members/ derives from them which members
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.model.records import Accusation, Kind, Member, Record
@@ -16,9 +16,11 @@ class MemberIndex:
 
     Args:
         leases: notified when a member's generation changes, because node-bound leases depend on it.
+        on_member_record: called with the old and the new record of a member.
     """
 
-    def __init__(self, leases: Leases) -> None:
+    def __init__(self, leases: Leases, on_member_record: Callable[[Record | None, Record | None], None]) -> None:
+        self._on_member_record = on_member_record
         self._leases = leases
         self._accusations: dict[str, dict[str, Record]] = {}
 
@@ -33,6 +35,7 @@ class MemberIndex:
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
         """Index an accusation, or report a new generation to the leases; see `RecordIndex` in store.py."""
         if cause.kind is Kind.MEMBER:
+            self._on_member_record(old, new)
             self._leases.service_stamps.clear()  # an instance has the zone and the network of its node
             old_origin, new_origin = (None if record is None else record.origin for record in (old, new))
             if new_origin != old_origin:

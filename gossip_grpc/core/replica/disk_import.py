@@ -64,7 +64,7 @@ class DiskImport:
         for entry in stored:
             record, area, since, timer_end = entry
             if timer_end is not None:
-                if area is in_slot and since is None and is_expiring_value(record):
+                if area is in_slot and since is None and record.lineage is None and is_expiring_value(record):
                     self._expiring_values[record.origin].append(entry)
                     continue
                 self.time_left[record.dot] = timer_end - now
@@ -76,7 +76,7 @@ class DiskImport:
                     self.replaced_shares.append(older)
             elif area is Area.SLOT and record.is_lease:
                 self._leases.append(entry)
-            elif area is Area.SLOT and is_plain(record):
+            elif area is Area.SLOT and is_plain(record) and record.lineage is None:
                 self._plain_values.setdefault(record.origin, []).append(record)
             else:
                 self._others.append(entry)

@@ -11,6 +11,7 @@ from typing import Protocol
 
 from gossip_grpc.core.crdt.counter.purge import CounterPurge
 from gossip_grpc.core.crdt.leases import EXPIRY_BATCH_SIZE
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import (
     COUNTER_KINDS,
     Dot,
@@ -45,11 +46,16 @@ class CollectedStore(Protocol):
 
 
 class GarbageCollector:
-    """Expires, purges and drops the records of one store."""
+    """Expires, purges and drops the records of one store.
+
+    Attributes:
+        newest_evicted_at: the arrival time of the newest delete of a key that was purged before its retention was over.
+    """
 
     def __init__(self, store: CollectedStore, slots: SlotTable) -> None:
         self._store = store
         self._slots = slots
+        self.newest_evicted_at = float("-inf")
         self._inherited_at = float("-inf")  # a tombstone with an inherited age may have arrived as late as this
         self.counter_purge = CounterPurge(slots.counters.deleted, slots.superseded, store.coverage)
 
@@ -103,12 +109,11 @@ class GarbageCollector:
         while self._slots.events.is_over_budget:
             self.forget_events(now, float("inf"))
 
-    def forget_receipts(self, now: float, retention: float, limit: int) -> int:
-        """Drop one batch of receipts: those older than `retention`, and the oldest beyond `limit`. Returns how many."""
+    def forget_receipts(self, now: float, retention: float, spare: int) -> int:
+        """Drop one batch of receipts; see `ReceiptIndex.expired_slots`. Returns how many."""
         receipts = self._slots.by_kind[Kind.COUNTER_RECEIPT]
-        return self._forget_batch(
-            (receipts[slot] for slot in self._slots.receipts.expired_slots(now, retention, limit)), now
-        )
+        slots = self._slots.receipts.expired_slots(now, retention, spare, CLEANUP_BATCH_SIZE)
+        return self._forget_batch((receipts[slot] for slot in slots), now)
 
     def _forget_batch(self, records: Iterator[Record], now: float) -> int:
         batch = list(islice(records, CLEANUP_BATCH_SIZE))
@@ -117,7 +122,7 @@ class GarbageCollector:
         return len(batch)
 
     def purge(self, now: float, retention: float, most: int = CLEANUP_BATCH_SIZE) -> int:
-        """Purge the tombstones that are settled and at least `retention` seconds old. Returns how many.
+        """Purge the tombstones that are due and settled. Returns how many.
 
         One call examines no more than `most` due tombstones. The rest are left for the next call.
         """
@@ -134,6 +139,8 @@ class GarbageCollector:
             if not superseded.is_settled(record.origin, record.sequence):
                 tombstones.block(dot)
                 continue
+            if self._keep_longer(record, since, is_early=since > now - retention):
+                continue
             if self._slots.is_in_slot(record):
                 self._slots.replace(record, None, record, now)
             else:
@@ -149,6 +156,23 @@ class GarbageCollector:
             if now - tombstones[next(reversed(dots))][1] < settle_timeout
         }
         return purged
+
+    def _keep_longer(self, record: Record, since: float, *, is_early: bool) -> bool:
+        """Requeue a due tombstone if it is still needed. Otherwise note the eviction of a delete."""
+        tombstones, lease = self._slots.superseded.tombstones, record.lease
+        is_key = record.kind is Kind.REGISTER and not record.slot.startswith(RESERVED_PREFIX)
+        if lease is None or not self._slots.is_in_slot(record):
+            if is_early and is_key and lease is None:
+                self.newest_evicted_at = max(self.newest_evicted_at, since)
+            return False
+        if record.is_released:
+            return is_key and self._slots.registers.has_touches and tombstones.keep_for_touches(record)
+        # The node of an abandoned value may be running, and restores it only after a long absence (reaping.py).
+        member = self._slots.by_kind[Kind.MEMBER].get(record.origin.node_id)
+        if is_early and lease.node_bound and (member is None or member.origin <= record.origin):
+            tombstones.exempt(record.dot)
+            return True
+        return False
 
     def _purge_counters(self, due: list[Record], retention: float) -> int:
         """Purge the deleted counters that these records belong to, where safe. Returns the number of records purged."""
@@ -191,5 +215,6 @@ class GarbageCollector:
     def raise_floor(self, origin: Origin, sequence: int) -> None:
         """Record a purged write, so that a peer which has not seen it gets a full delta."""
         if sequence > self._store.floor.get(origin, 0) and not self._store.coverage.is_retired(origin, sequence):
+            self._store.floor.pop(origin, None)  # see `Store.list_purged_writes`
             self._store.floor[origin] = sequence
             self._slots.changes.add(origin)

@@ -43,6 +43,7 @@ from gossip_grpc.core.model.records import (
 from gossip_grpc.core.model.timers import Timers
 from gossip_grpc.core.model.tombstones import SupersededRecords
 from gossip_grpc.core.model.version_vector import Coverage
+from gossip_grpc.core.replica.member_marks import MemberMarks
 from gossip_grpc.core.replica.usage import Usage
 
 MAX_UNHASHED_SHARES = 500
@@ -104,7 +105,8 @@ class SlotTable:
         self.sets = ORSets(self.by_kind[Kind.SET_ELEMENT], self.leases, changes)
         self.usage = Usage(origin.node_id, self.windows, self.sets.keys)
         self.events = EventBuffer(coverage, changes)
-        self.members = MemberIndex(self.leases)
+        self.marks = MemberMarks()
+        self.members = MemberIndex(self.leases, self.marks.on_member_record)
         self._indexes: dict[Kind, RecordIndex] = {
             Kind.REGISTER: self.registers,
             Kind.COUNTER_SHARE: self.counters,

@@ -31,12 +31,13 @@ class DataType(StrEnum):
     SETS = "sets"
     EVENTS = "events"
     SERVICES = "services"
+    LOCKS = "locks"
     RECEIPTS = "receipts"
     MEMBERS = "members"
 
 
 _KEYS, _COUNTERS = DataType.KEYS, DataType.COUNTERS  # an enum lookup is slow: see records.py
-_SERVICES, _RECEIPTS = DataType.SERVICES, DataType.RECEIPTS
+_SERVICES, _RECEIPTS, _EVENTS = DataType.SERVICES, DataType.RECEIPTS, DataType.EVENTS
 
 _TYPE_OF_KIND = {
     Kind.REGISTER: DataType.KEYS,
@@ -58,6 +59,7 @@ _RECORD_OVERHEAD = {
     DataType.SETS: 540,
     DataType.EVENTS: 760,
     DataType.SERVICES: 600,
+    DataType.LOCKS: 360,
     DataType.RECEIPTS: 790,
     DataType.MEMBERS: 512,
 }
@@ -71,6 +73,8 @@ _NODE_BOUND_BYTES = 230
 """A lease without a TTL, and its entry in the index by node."""
 _TOMBSTONE_BYTES = 360
 """A tombstone's entries in the queue for garbage collection."""
+_LINEAGE_BYTES = 230
+"""What a touch or a conditional write knows of the write that it builds on."""
 _WINDOW_RECEIPT_BYTES = 1_000
 """What a receipt needs to expire with its window."""
 _LOCAL_INSTANCE_BYTES = 4_500
@@ -116,8 +120,8 @@ class Usage:
         size = sign * value_bytes_of(record.kind, record.slot, record.content)
         data_type = data_type_of(record.kind, record.slot, record.content)
         totals = self._totals[data_type]
-        is_plain = type(record.content) in PLAIN_TYPES
-        extra = len(record.slot) if is_plain else self._extra_bytes_of(record, data_type)
+        is_plain = type(record.content) in PLAIN_TYPES and record.lineage is None
+        extra = _text_bytes(record.slot) if is_plain else self._extra_bytes_of(record, data_type)
         extra = sign * (extra + _RECORD_OVERHEAD[data_type])
         totals.extra_bytes += extra
         self._other_bytes += extra
@@ -125,11 +129,19 @@ class Usage:
         totals.value_bytes += size
         self.value_bytes += size
 
+    def bytes_of(self, record: Record) -> int:
+        """The estimated memory of one record."""
+        parts = record.kind, record.slot, record.content
+        data_type = data_type_of(*parts)
+        return value_bytes_of(*parts) + self._extra_bytes_of(record, data_type) + _RECORD_OVERHEAD[data_type]
+
     def _extra_bytes_of(self, record: Record, data_type: DataType) -> int:
         key = record.slot
         while isinstance(key, tuple):  # a slot and a window both begin with the key
             key = key[0]
-        size = len(key) if type(key) is str else 0
+        size = _text_bytes(key) if type(key) is str else 0
+        if record.lineage is not None:
+            size += _LINEAGE_BYTES
         lease = record.lease
         if record.is_tombstone or lease == RELEASED:
             return size + _TOMBSTONE_BYTES
@@ -137,8 +149,11 @@ class Usage:
             size += _TTL_BYTES[record.kind] if lease.expires_at else _NODE_BOUND_BYTES
         if data_type is _SERVICES and record.origin.node_id == self._node_id:
             size += _LOCAL_INSTANCE_BYTES
-        elif data_type is _RECEIPTS and record.window is not None:
-            size += _WINDOW_RECEIPT_BYTES
+        elif data_type is _RECEIPTS:
+            size += _text_bytes(record.slot[1]) + (0 if record.window is None else _WINDOW_RECEIPT_BYTES)
+        elif data_type is _EVENTS:
+            event = record.content
+            size += _text_bytes(event.topic) + _text_bytes(event.ordering_key) + _text_bytes(event.request_id)
         return size
 
     def count_keys(self, records: list[Record], size: int, *, has_ttl: bool = False) -> None:
@@ -146,7 +161,9 @@ class Usage:
         totals = self._totals[DataType.KEYS]
         totals.records += len(records)
         overhead = _RECORD_OVERHEAD[DataType.KEYS] + has_ttl * _TTL_BYTES[Kind.REGISTER]
-        extra = len(records) * overhead + sum([len(record.slot) for record in records])
+        keys = [record.slot for record in records]
+        joined = "".join(keys)
+        extra = len(records) * overhead + (len(joined) if joined.isascii() else sum(map(_text_bytes, keys)))
         totals.extra_bytes += extra
         self._other_bytes += extra
         totals.value_bytes += size
@@ -154,6 +171,10 @@ class Usage:
 
     def count_overwrite(self, old: Record, new: Record) -> None:
         """Count a plain value that replaces another one, faster than `count`."""
+        if new.lineage is not old.lineage:
+            self.count(old, -1)
+            self.count(new, 1)
+            return
         growth = value_bytes_of(new.kind, new.slot, new.content) - value_bytes_of(old.kind, old.slot, old.content)
         if growth:
             self._totals[DataType.KEYS].value_bytes += growth
@@ -163,6 +184,11 @@ class Usage:
         """How much of `max_records` one data type uses."""
         totals = self._totals[data_type]
         return totals.records + totals.value_bytes // BYTES_PER_RECORD
+
+    def bytes_of_type(self, data_type: DataType) -> int:
+        """The estimated memory of one data type's records."""
+        totals = self._totals[data_type]
+        return totals.extra_bytes + totals.value_bytes
 
     @property
     def memory_bytes(self) -> int:
@@ -184,15 +210,21 @@ class Usage:
 
 def estimate_key_bytes(key: str, *, has_ttl: bool) -> int:
     """The memory that a key takes besides its value."""
-    return len(key) + _RECORD_OVERHEAD[DataType.KEYS] + has_ttl * _TTL_BYTES[Kind.REGISTER]
+    return _text_bytes(key) + _RECORD_OVERHEAD[DataType.KEYS] + has_ttl * _TTL_BYTES[Kind.REGISTER]
+
+
+def _text_bytes(text: str) -> int:
+    """Outside ASCII, Python takes up to four bytes for each character, and caches the UTF-8 form too."""
+    return len(text) if text.isascii() else 4 * len(text) + len(text.encode())
 
 
 def data_type_of(kind: Kind, slot: object, content: object) -> DataType:
     """The data type of a record."""
     data_type = _TYPE_OF_KIND[kind]
     if data_type is _KEYS:
-        is_service = type(content) not in PLAIN_TYPES and str(slot).startswith(RESERVED_PREFIX)
-        return DataType.SERVICES if is_service and not str(slot).startswith(LOCK_PREFIX) else data_type
+        if type(content) in PLAIN_TYPES or not str(slot).startswith(RESERVED_PREFIX):
+            return data_type
+        return DataType.LOCKS if str(slot).startswith(LOCK_PREFIX) else DataType.SERVICES
     if data_type is _COUNTERS and isinstance(slot, tuple) and type(slot[0]) is Window:
         return DataType.WINDOWS
     return data_type

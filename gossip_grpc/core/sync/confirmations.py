@@ -85,7 +85,7 @@ class ConfirmedSequences:
         return Unconfirmed(count, 0.0 if self._oldest is None else now - self._oldest[1])
 
     def _estimate_write_time(self, record: Record, now: float) -> float:
-        if record.clock not in WALL_TIME_CLOCKS:
+        if record.clock not in WALL_TIME_CLOCKS or record.is_touch:  # a touch has the clock of the touched write
             return now
         return min(record.clock / TICKS_PER_SECOND - self._store.wall_offset, now)
 
@@ -158,7 +158,9 @@ class Confirmations:
         """Count the client writes of all other origins, confirmed or not. A large store gets an upper bound."""
         store, usage = self._store, self._store.usage.by_type()
         if sum(one.records for one in usage.values()) > MAX_QUICKLY_EXAMINED_RECORDS:
-            with_tombstones = sum(usage[one].records for one in (DataType.KEYS, DataType.COUNTERS, DataType.SETS))
+            with_tombstones = sum(
+                usage[one].records for one in (DataType.KEYS, DataType.LOCKS, DataType.COUNTERS, DataType.SETS)
+            )
             return min(store.live_count, with_tombstones)
         records = (record for record in store.records(batched=True) if record.origin not in excluded)
         return sum(not one.is_tombstone and one.kind not in SYSTEM_KINDS and _is_client_write(one) for one in records)

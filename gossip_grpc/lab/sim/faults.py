@@ -52,6 +52,7 @@ from gossip_grpc.lab.sim import calls as calls_module
 from gossip_grpc.lab.sim.conditions import faults as condition_faults
 from gossip_grpc.lab.sim.copies import faults as copy_faults
 from gossip_grpc.lab.sim.host import SimulatedHost
+from gossip_grpc.lab.sim.purges import faults as purge_faults
 from gossip_grpc.lab.sim.reuse import faults as reuse_faults
 from gossip_grpc.node.discovery import instances as instances_module
 from gossip_grpc.node.discovery.deadlines import Deadlines
@@ -877,6 +878,7 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         uncommitted_fold_counts,
         claims_never_expire,
         draining_worker_wins,
+        *purge_faults.PLANTS,
         *reuse_faults.PLANTS,
         *copy_faults.PLANTS,
         *condition_faults.PLANTS,

@@ -116,6 +116,9 @@ class _ScheduleGenerator:
         self.services = random.Random(f"services {seed}")
         self.has_services = seed % 10 == SERVICE_SEED and not self.long
         self.calls: list[str] = []
+        # For touches, which need keys with a TTL.
+        self.touches = random.Random(f"touches {seed}")
+        self.has_touches = "ttl" in self.leases and self.touches.random() < 0.6
         self.seed = seed
 
     def generate_text(self) -> str:
@@ -141,6 +144,9 @@ class _ScheduleGenerator:
                 self.add_writes()
             while self.expiring_verbs and self.expiry.random() < 0.4:
                 self.add_expiring_write()
+            while self.has_touches and self.touches.random() < 0.5:
+                node, key = self.touches.choice(self.nodes), self.touches.choice(self.keys)
+                self.add_line(f"{node} touch {key} {self.touches.choice([1, 5, 20, 3600])}s")
             while self.has_services and self.services.random() < 0.3:
                 self.add_service_action()
             if rng.random() < 0.05:
@@ -181,6 +187,8 @@ class _ScheduleGenerator:
             settings.append("start=cold")
         if self.clocks.random() < 0.3:
             settings.append("clock=logical")
+        if age := random.Random(f"evictions {self.seed}").choice(["", "", "", "1ms", "1s", "3s"]):
+            settings.append(f"evict={age}")
         return latency, settings
 
     def add_line(self, line: str, after: float = 0.0) -> None:

@@ -27,6 +27,8 @@ SlotKey = tuple[str, ...]
 _KINDS = {
     "put": "register",
     "delete": "register",
+    "touch": "register",
+    "end-touches": "register",
     "fill": "register",
     "add": "counter",
     "reset": "counter",

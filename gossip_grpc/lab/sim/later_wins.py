@@ -47,7 +47,7 @@ class LaterWinsCheck:
         wall_time = self.record_stamp(host, write.time)
         is_excused = self._may_distrust_clocks and not host.engine.write_order.is_wall_clock_trusted
         for record in write.records:
-            if record.kind is not Kind.REGISTER:
+            if record.kind is not Kind.REGISTER or record.lineage is not None:  # it ranks with an earlier write
                 continue
             earlier = self._earlier[host.cluster, record.slot]
             for fastest, other in () if is_excused else earlier:

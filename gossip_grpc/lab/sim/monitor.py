@@ -40,7 +40,7 @@ from gossip_grpc.lab.sim.checkers.listings import ListingCheck
 from gossip_grpc.lab.sim.checkers.records import is_leased_key, is_purged, record_rank
 from gossip_grpc.lab.sim.checkers.values import Deletion, find_ghosts, find_lease_violations
 from gossip_grpc.lab.sim.heals import find_unexplained_repair
-from gossip_grpc.lab.sim.history import SessionResponse
+from gossip_grpc.lab.sim.history import ACKNOWLEDGED, SessionResponse
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 from gossip_grpc.lab.sim.majority import MajorityCheck
@@ -97,6 +97,7 @@ class WorldMonitor:
         self._writes = world.history.writes
         self._dots: dict[str, dict[Dot, None]] = defaultdict(dict)
         self._known: dict[tuple[str, str], Record] = {}
+        self._has_touches = any(action.verb == "touch" for action in world.schedule.actions)
         self._joins: dict[str, _JoinState] = {}
         self._ready: dict[str, Engine] = {}
         MajorityCheck(world)
@@ -134,6 +135,8 @@ class WorldMonitor:
             return
         self._check_joins(host, engine)
         store = engine.store
+        if self._has_touches:
+            self._record_ended_touches(host)
         if self._leases:
             self._check_leases(host)
         time = store.clock.time
@@ -159,6 +162,15 @@ class WorldMonitor:
             self._versions[origin] = store.version
             self._check_ghosts(host)
             self._check_counters(host)
+
+    def _record_ended_touches(self, host: SimulatedHost) -> None:
+        """Add the tombstones that a node has written for late touches to the history, as if a client had."""
+        store, history = host.store, self._world.history
+        for record in store.records_by(store.origin, self._written.get(store.origin, 0)):
+            if record.lineage is not None and record.is_tombstone:
+                # It ranks below the writes that ended the version, so it claims to have seen none.
+                write = history.begin_write(self._world.now, host.name, "end-touches", (record.slot,), None)
+                history.finish_write(write, ACKNOWLEDGED, [record])
 
     def _check_counters(self, host: SimulatedHost) -> None:
         found = self._bounds[host.cluster].find_violations(host)
@@ -197,6 +209,8 @@ class WorldMonitor:
             return
         name, record = (response.session, response.key), response.records[0] if response.records else None
         known = self._known.get(name)
+        if record is None and not response.wrote and (purged := self._find_purged_delete(host, response.key)):
+            record = purged if known is None else max(purged, known, key=record_rank)
         if known is None or (record is not None and record_rank(record) > record_rank(known)):
             if record is not None:
                 self._known[name] = record
@@ -212,6 +226,13 @@ class WorldMonitor:
             self._violations.append(
                 f"sessions: {host.name} showed {response.session} {record} at {self._world.now:.3f} s; it knew {known}"
             )
+
+    def _find_purged_delete(self, host: SimulatedHost, key: str) -> Record | None:
+        """The delete that a read has seen if it finds no record, because its node has purged the tombstone."""
+        writes = self._world.history.writes_to(("register", key))
+        covered = [record for write in writes for record in write.records if host.store.coverage.covers(*record.dot)]
+        last = max(covered, key=record_rank, default=None)
+        return last if last is not None and last.is_tombstone and is_purged(host.store, last) else None
 
     def _was_deleted(self, host: SimulatedHost, known: Record, shown: Record | None) -> bool:
         """Whether a session's record was deleted and purged, so that no value or an older one is visible."""

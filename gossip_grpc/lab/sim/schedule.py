@@ -39,6 +39,7 @@ ANY = "any"
 CLIENT_VERBS = (
     "put",
     "delete",
+    "touch",
     "add",
     "reset",
     "set-add",
@@ -131,6 +132,7 @@ class ClusterSpec:
         outage: `acceptable_outage` in seconds.
         gather: `rumor_interval`, the seconds for which new writes are batched.
         retention: seconds for which tombstones are kept.
+        evict: the age in seconds at which two of three nodes evict all tombstones, as if they had no room; 0 for never.
         bootstrap: `bootstrap_window`, the seconds that a node waits for a seed before it accepts writes.
         timeout: seconds that a peer may take to respond.
         syncs: `max_inbound_syncs`, the number of syncs that a node serves concurrently.
@@ -175,6 +177,7 @@ class ClusterSpec:
     named: bool = True
     seeds: bool = True
     declared: bool = False
+    evict: float = 0.0
 
 
 def _default_spec(nodes: int, name: str, profile: Profile) -> ClusterSpec:
@@ -190,6 +193,7 @@ class Action(NamedTuple):
     | --------------------------- | ---------------- | ------------------------------------------------ |
     | put                         | (node or `any`,) | (key, text), or (key, text, seconds, node-bound)  |
     | delete, reset               | (node or `any`,) | (key,)                                           |
+    | touch                       | (node or `any`,) | (key, seconds of the TTL)                        |
     | add                         | (node or `any`,) | (key, amount), or (key, amount, request_id)      |
     | set-add, set-remove         | (node or `any`,) | (key, element, ...)                              |
     | counter-delete              | (node or `any`,) | (key,)                                           |
@@ -294,6 +298,7 @@ _CLUSTER_OPTIONS = {
     "pause": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "gather": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "retention": _OptionCodec(lambda word: spelling.read_duration(word, 1.0), spelling.write_duration),
+    "evict": _OptionCodec(spelling.read_duration, spelling.write_duration),
     "cpu": _OptionCodec(lambda word: spelling.read_share(word, "cpu"), spelling.write_share),
     "cores": _OptionCodec(spelling.number_reader(0, 1_000), str),
     "reap": _OptionCodec(spelling.read_duration, spelling.write_duration),
@@ -505,6 +510,8 @@ class _ScenarioParser:
         key = self.take_text("a key")
         if verb in ("put", "set-lease"):
             return key, self.take_text("a value"), *self._parse_lease()
+        if verb == "touch":
+            return key, self.take_value("a TTL", lambda text: spelling.read_duration(text, 0.001))
         if verb in ("window-add", "limit"):
             number = self.take_value("a number", spelling.number_reader(1, 1_000_000))
             return key, number, self.take_value("a window", lambda text: spelling.read_duration(text, 0.001))
@@ -926,6 +933,8 @@ def _format_client_args(action: Action) -> list[str]:
     if action.verb == "add":
         key, amount, *request = action.args
         return [spelling.quote_word(key), str(amount), *(f"id={request_id}" for request_id in request)]
+    if action.verb == "touch":
+        return [spelling.quote_word(action.args[0]), spelling.write_duration(action.args[1])]
     if action.verb in ("window-add", "limit"):
         key, number, window = action.args
         return [spelling.quote_word(key), str(number), spelling.write_duration(window)]

@@ -68,6 +68,8 @@ class SessionClients:
         if records:
             token = Session(records[-1].clock, tuple(record.dot for record in records))
             self._sessions[name] = session.merge(token, MAX_SESSION_DOTS)
+        elif verb in ("get", "delete"):
+            self._sessions[name] = session.merge(Session(complete=host.store.list_purged_writes()), MAX_SESSION_DOTS)
         response = SessionResponse(name, args[0] if verb in ("get", "put", "delete") else None, records, verb != "get")
         for hook in world.after_call:
             hook(host, response)

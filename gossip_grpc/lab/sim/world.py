@@ -503,9 +503,10 @@ def _write_records(engine: Engine, verb: str, args: tuple[Any, ...], now: float)
         return [engine.writes.publish(args[0], args[1], "", now)]
     if verb in ("reset", "counter-delete"):
         return (engine.writes.reset if verb == "reset" else engine.writes.delete_counter)(args[0], now)
-    if verb == "delete":
-        record = engine.writes.delete(args[0], now)
-        return [] if record is None else [record]
+    if verb in ("delete", "touch"):
+        writes, first = engine.writes, engine.store.next_sequence
+        record = writes.delete(args[0], now) if verb == "delete" else writes.touch(args[0], round(args[1] * 1000), now)
+        return [record] if record is not None and engine.store.next_sequence > first else []
     if verb in ("add", "window-add", "limit"):
         return _add_to_counter(engine, args, now) if verb == "add" else _add_to_window(engine, verb, args, now)
     if verb == "set-lease":

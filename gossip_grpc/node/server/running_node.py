@@ -17,9 +17,11 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from gossip_grpc.common.platforms.process_data import MemoryLimits
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.model.changes import Update
 from gossip_grpc.core.model.records import Dot
+from gossip_grpc.core.replica.capacity import ProcessMemory
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
@@ -121,6 +123,8 @@ class RunningNode:
         self.backed_up_at = 0.0
         self.author: Caller | Author | None = None
         self.memory = MemoryAccount(driver, storage, watchers)
+        memory_limits = MemoryLimits()
+        self.engine.writes.capacity.watch_process(lambda: ProcessMemory(*memory_limits.measure_tightest()))
         self.queries = NodeQueries(driver)
         copy_requests = CopyRequests(driver, storage, sessions, self.queries)
         self.copies = CopyWaits(driver, storage, copy_requests)

@@ -16,11 +16,13 @@ from __future__ import annotations
 
 import sqlite3
 from collections.abc import Iterator, Sequence
+from contextlib import closing
 
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
+from gossip_grpc.node.storage.lineages import add_lineage_column, verify_lineages
 from gossip_grpc.node.storage.received_events import RECEIVED_EVENTS_ROW
-from gossip_grpc.node.storage.record_rows import BATCH_SIZE, READ_BATCH_SIZE, used_columns, verify_batch
+from gossip_grpc.node.storage.record_rows import BATCH_SIZE, READ_BATCH_SIZE, take_batch, used_columns, verify_batch
 from gossip_grpc.node.storage.schema import CHECKSUM_SUFFIX, Head, Row
 
 _UNSEALED_ROW = "clock_reserve"
@@ -49,12 +51,14 @@ def verify_records(connection: sqlite3.Connection) -> None:
     if not (sealed := is_sealed(connection)) and not _has_checksum_column(connection):
         return
     rows = connection.execute(f"{schema.SELECT_CHECKED_RECORDS} {'' if sealed else 'WHERE checksum NOT NULL'}")
-    while batch := rows.fetchmany(READ_BATCH_SIZE):
+    while batch := take_batch(rows, READ_BATCH_SIZE):
         verify_batch(batch)
+    verify_lineages(connection)
 
 
 def seal(connection: sqlite3.Connection) -> None:
     """Give every row of a database in the current format a checksum. After a crash, the next call continues."""
+    add_lineage_column(connection)
     if is_sealed(connection):
         return
     with connection:
@@ -75,9 +79,13 @@ def seal(connection: sqlite3.Connection) -> None:
 
 
 def _unchecked_records(connection: sqlite3.Connection) -> Iterator[Sequence[Row]]:
-    select = f"{schema.SELECT_RECORDS} WHERE (origin, sequence) > (?, ?) AND checksum IS NULL ORDER BY 1, 2 LIMIT ?"
+    select = f"{schema.SELECT_RECORDS} WHERE (origin, sequence) > (?, ?) AND checksum IS NULL ORDER BY 1, 2"
     last: Row = (-(2**63), 0)
-    while batch := connection.execute(select, (*last, BATCH_SIZE)).fetchall():
+    while True:
+        with closing(connection.execute(select, last)) as rows:
+            batch = take_batch(rows, BATCH_SIZE)
+        if not batch:
+            return
         yield batch
         last = batch[-1][:2]
 

@@ -5,6 +5,7 @@
 | `promise` | the holder, the range and the voters |
 | `held` | the position of the held group, and the node's standing |
 | `held_records` | the records of that group. They may be large, so only a change rewrites them |
+| `held_lineages` | their lineages, by write ID, because the last release replaces only the records |
 
 The first two also have the running time of their commit. A row with another time than the head's is outdated.
 """
@@ -17,7 +18,8 @@ from base64 import b64decode, b64encode
 from typing import Any
 
 from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing
-from gossip_grpc.core.model.records import Kind, Lease, Origin, Record, value_of
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, make_record, value_of
+from gossip_grpc.node.storage.lineages import decode_lineage, encode_lineage
 from gossip_grpc.node.storage.schema import Head, write_meta
 
 _NO_PROMISE = Promise()
@@ -36,6 +38,9 @@ def add_promise(head: Head, promise: Promise) -> Head:
 def write_held_records(connection: sqlite3.Connection, records: tuple[Record, ...]) -> None:
     """Replace the held records. Call this within the transaction that writes their position."""
     write_meta(connection, "held_records", _encode(list(map(_to_row, records))))
+    lineages = {str(record.dot): encode_lineage(record.lineage) for record in records if record.lineage is not None}
+    if lineages:
+        write_meta(connection, "held_lineages", _encode(lineages))
 
 
 def read_promise(connection: sqlite3.Connection, head: Head) -> Promise:
@@ -52,8 +57,9 @@ def read_promise(connection: sqlite3.Connection, head: Head) -> Promise:
             promise = Promise(holder and Origin(*holder), floor, ceiling, SiteVoters(clock, current, former))
         if fields := _decode_if_current(head.held, head):
             position, standing = fields[1:]
-            (rows,) = connection.execute("SELECT value FROM meta WHERE name = 'held_records'").fetchone() or ["[]"]
-            held = Group(position, tuple(map(_from_row, json.loads(rows))))
+            meta = dict(connection.execute("SELECT name, value FROM meta WHERE name LIKE 'held%'"))
+            rows, lineages = json.loads(meta.get("held_records", "[]")), json.loads(meta.get("held_lineages", "{}"))
+            held = Group(position, tuple(_from_row(row, lineages) for row in rows))
             promise = promise._replace(held=held, standing=Standing(standing))
     except ValueError, TypeError, LookupError:
         raise ValueError(f"meta.promise or meta.held is damaged: {head.promise[:100]!r}, {head.held[:100]!r}") from None
@@ -71,8 +77,11 @@ def _to_row(record: Record) -> list[object]:
     return [record.slot, *record.origin, record.sequence, record.clock, encoded, *(lease[1:] if lease else ())]
 
 
-def _from_row(row: list[Any]) -> Record:
+def _from_row(row: list[Any], lineages: dict[str, str]) -> Record:
     key, node_id, generation, sequence, clock, encoded, *lease = row
     value = b64decode(encoded[0]) if isinstance(encoded, list) else encoded
     content = Lease(value, *lease) if lease else value
-    return Record(Kind.REGISTER, key, Origin(node_id, generation), sequence, clock, content)
+    origin = Origin(node_id, generation)
+    text = lineages.get(str(Dot(origin, sequence)))
+    lineage = None if text is None else decode_lineage(text)
+    return make_record(Kind.REGISTER, key, origin, sequence, clock, content, lineage)

@@ -17,6 +17,7 @@ from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
 from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.checksums import record_checksums, verify_checksums
+from gossip_grpc.node.storage.lineages import decode_lineage, encode_lineage
 from gossip_grpc.node.storage.schema import ClockOffsets, OriginTable, Row
 
 MAX_PARAMETERS = 4_096
@@ -31,6 +32,9 @@ BATCH_SIZE = 4_096
 READ_BATCH_SIZE = 256
 """The rows that are verified at a time. More would start the garbage collector, and leave the CPU's cache."""
 
+MAX_BATCH_BYTES = 4 << 20
+"""The approximate length of the values after which `take_batch` ends a batch."""
+
 MAX_STATEMENT_BYTES = 256 << 10
 """The approximate bytes of values in one statement. SQLite copies them, and keeps the copies with the statement."""
 
@@ -41,15 +45,17 @@ _SHAREABLE_COLUMNS = frozenset({"origin", "kind", "area", "key", "about", "secon
 
 _IS_PLAIN_VALUE = (
     f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND value IS NOT NULL AND expires_at IS NULL "
-    "AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
+    "AND lineage IS NULL AND sequence > 0 AND clock > 0"  # numbers that need no `schema.unpack`
 )
 _PLAIN_COLUMNS = ("key", "sequence", "clock", "value")
 _IS_EXPIRING_VALUE = (
     f"kind = {Kind.REGISTER:d} AND area = {schema.IN_SLOT} AND sequence > 0 AND clock > 0 AND ephemeral IS 0 "
     "AND since IS NULL AND aging_since IS NULL AND expires_at IS NOT NULL AND lifetime IS NOT NULL "
-    "AND timer_end IS NOT NULL AND window_length IS NULL"
+    "AND timer_end IS NOT NULL AND window_length IS NULL AND lineage IS NULL"
 )
 _EXPIRING_COLUMNS = (*_PLAIN_COLUMNS, "expires_at", "lifetime", "timer_end")
+
+_VALUE_COLUMN = schema.RECORD_COLUMNS.index("value")
 
 _new_tuple = tuple.__new__  # twice as fast as the constructor of a named tuple
 
@@ -73,10 +79,15 @@ def read_all(
         batches = _read_columns(connection, _IS_EXPIRING_VALUE, {**shared, "ephemeral": 0}, _EXPIRING_COLUMNS)
         stored += _decode_expiring_values(origin, batches, offsets)
         (origin_id,) = connection.execute("SELECT min(origin) FROM records WHERE origin > ?", (origin_id,)).fetchone()
-    rows = connection.execute(f"{schema.SELECT_CHECKED_RECORDS} WHERE NOT ({_IS_PLAIN_VALUE} OR {_IS_EXPIRING_VALUE})")
+    rows = connection.execute(f"{schema.SELECT_WHOLE_RECORDS} WHERE NOT ({_IS_PLAIN_VALUE} OR {_IS_EXPIRING_VALUE})")
     while batch := rows.fetchmany(READ_BATCH_SIZE):
         verify_batch(batch)
-        stored += [schema.decode_row(row[:-1], offsets, origins.origin_of) for row in batch]
+        stored += [
+            schema.decode_row(
+                row[:-2], offsets, origins.origin_of, None if row[-2] is None else decode_lineage(row[-2])
+            )
+            for row in batch
+        ]
     if connection.execute("SELECT count(*) FROM records").fetchone() != (len(values) + len(stored),):
         raise ValueError("the records are out of order")  # a search by origin stops at a row with a damaged key
     return values, stored
@@ -92,6 +103,17 @@ def _read_columns(
         *columns, checksums = zip(*batch, strict=True)
         verify_checksums(shared, dict(zip(names, columns, strict=True)), checksums)
         yield columns
+
+
+def take_batch(rows: Iterator[Row], limit: int) -> list[Row]:
+    """Return the next whole rows, at most `limit`, and few enough that their values fit into any node's memory."""
+    batch, size = [], 0
+    for row in islice(rows, limit):
+        batch.append(row)
+        size += len(row[_VALUE_COLUMN] or "")
+        if size >= MAX_BATCH_BYTES:
+            break
+    return batch
 
 
 def verify_batch(rows: Sequence[Row]) -> None:
@@ -120,9 +142,14 @@ def insert_records(
     while batch := list(islice(remaining, BATCH_SIZE)):
         values: dict[Origin, list[Record]] = defaultdict(list)
         rows: dict[Kind, list[Row]] = defaultdict(list)
+        derived: list[Row] = []
+        lineages: list[str] = []
         for entry in batch:
             record = entry.record
-            if type(record.content) in PLAIN_TYPES and entry.area is in_slot:
+            if record.lineage is not None:
+                derived.append(schema.encode_row(entry, offsets, origins.ensure_id))
+                lineages.append(encode_lineage(record.lineage))
+            elif type(record.content) in PLAIN_TYPES and entry.area is in_slot:
                 values[record.origin].append(record)
             else:
                 rows[record.kind].append(schema.encode_row(entry, offsets, origins.ensure_id))
@@ -132,6 +159,8 @@ def insert_records(
             columns = used_columns(similar)
             shared = _find_shared_values(columns) if len(similar) >= MIN_SHARING_ROWS else {}
             insert_columns(connection, shared, {name: columns[name] for name in columns if name not in shared})
+        if derived:
+            insert_columns(connection, {}, used_columns(derived), lineages)
 
 
 def _find_shared_values(columns: Mapping[str, Sequence[Any]]) -> dict[str, object]:
@@ -167,10 +196,15 @@ def insert_run(connection: sqlite3.Connection, origins: OriginTable, run: KeyRun
 
 
 def insert_columns(
-    connection: sqlite3.Connection, shared: Mapping[str, object], columns: Mapping[str, Sequence[Any]]
+    connection: sqlite3.Connection,
+    shared: Mapping[str, object],
+    columns: Mapping[str, Sequence[Any]],
+    lineages: Sequence[str] = (),
 ) -> None:
     """Insert or replace rows, given the values that they share and their other columns, which include `sequence`."""
     columns = {**columns, "checksum": record_checksums(shared, columns)}
+    if lineages:
+        columns["lineage"] = lineages
     statement = partial(_insert_statement, tuple(shared), tuple(columns))
     longest = max(map(len, filter(None, columns.get("value", ()))), default=1)
     _execute_in_parts(connection, statement, [*shared.values()], [*columns.values()], MAX_STATEMENT_BYTES // longest)

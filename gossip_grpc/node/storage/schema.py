@@ -20,14 +20,15 @@ from gossip_grpc.core.model.records import (
     Deletion,
     Kind,
     Lease,
+    Lineage,
     Member,
     Origin,
     Receipt,
-    Record,
     UnreachableReason,
     Window,
     WindowSums,
     make_actor,
+    make_record,
     split_actor,
 )
 from gossip_grpc.node.storage.checksums import checksum_of
@@ -90,6 +91,7 @@ CREATE TABLE records (
     window_length INTEGER,               -- of a window's record: milliseconds
     window_number INTEGER,
     checksum INTEGER,                    -- see checksums.py and integrity.py
+    lineage TEXT,                        -- of a touch or a conditional write: see lineages.py
     PRIMARY KEY (origin, sequence)
 );
 """
@@ -105,6 +107,7 @@ _COLUMNS = (
 RECORD_COLUMNS = _COLUMNS.split(", ")
 DELETE_RECORD = "DELETE FROM records WHERE origin = ? AND sequence = ?"
 SELECT_RECORDS = f"SELECT {_COLUMNS} FROM records"  # noqa: S608  a constant
+SELECT_WHOLE_RECORDS = f"SELECT {_COLUMNS}, lineage, checksum FROM records"  # noqa: S608  a constant
 SELECT_CHECKED_RECORDS = f"SELECT {_COLUMNS}, checksum FROM records"  # noqa: S608  a constant
 ORIGIN_COLUMNS = "id, node_id, generation, sequence, above, floor, context, lost"
 _WRITE_ORIGIN = (
@@ -506,7 +509,9 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
     )
 
 
-def decode_row(columns: Row, offsets: ClockOffsets, origin: Callable[[int], Origin]) -> StoredRecord:
+def decode_row(
+    columns: Row, offsets: ClockOffsets, origin: Callable[[int], Origin], lineage: Lineage | None = None
+) -> StoredRecord:
     """Convert a row to a record; the inverse of `encode_row`.
 
     Raises:
@@ -554,7 +559,7 @@ def decode_row(columns: Row, offsets: ClockOffsets, origin: Callable[[int], Orig
         since = aging_since - offsets.running
     elif since is not None:  # written in format 3
         since -= offsets.wall
-    record = Record(kind, slot, origin(writer_id), unpack(sequence), unpack(clock), content)
+    record = make_record(kind, slot, origin(writer_id), unpack(sequence), unpack(clock), content, lineage)
     stored_area = Area.SLOT if area == IN_SLOT else Area.SUPERSEDED
     return StoredRecord(record, stored_area, since, None if timer_end is None else timer_end - offsets.running)
 

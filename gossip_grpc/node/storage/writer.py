@@ -30,10 +30,11 @@ import sqlite3
 import threading
 import time
 from collections.abc import Callable, Mapping
+from itertools import zip_longest
 from pathlib import Path
 from typing import NamedTuple
 
-from gossip_grpc.core.model.changes import DiskChanges, KeyRun, OriginState, ShareChanges, StoredRecord
+from gossip_grpc.core.model.changes import Area, DiskChanges, KeyRun, OriginState, ShareChanges, StoredRecord
 from gossip_grpc.core.model.promise import Promise
 from gossip_grpc.core.model.records import SYSTEM_KINDS, Origin, Record
 from gossip_grpc.core.model.version_vector import Ranges
@@ -83,6 +84,12 @@ CHECK_INTERVAL = 0.5
 MAX_PENDING_CHANGES = 1_000_000
 """The most changes that may wait for a failing disk. Beyond that, the node also rejects changes from peers."""
 
+BYTES_PER_PENDING_CHANGE, BACKLOG_SHARE = 250, 0.2
+"""The memory of a waiting change besides its record, and the share of `max_data_bytes` that all of them may take."""
+
+MAX_RUN_BYTES = 8 << 20
+"""The bytes of values beyond which a commit's runs become single rows, which a later change can replace."""
+
 DISK_WAIT_TIMEOUT = 2.0
 """Seconds that a peer's call waits for the disk before it is rejected."""
 
@@ -130,6 +137,7 @@ class Commit:
         self.shares: list[ShareChanges] = []
         self.runs: list[KeyRun] = []
         self.bulk_rows = 0  # in `shares` and `runs`
+        self.run_bytes = 0  # of their values
         self.origin: Origin | None = None
         self.clock = 0
         self.sequence = 0
@@ -161,9 +169,22 @@ class Commit:
         for run in changes.runs:
             self.runs.append(run)
             self.bulk_rows += len(run.records)
+            self.run_bytes += sum([len(one.content.value if run.timer_ends else one.content) for one in run.records])
+        self._limit_runs()
         self.origin, self.clock, self.sequence = changes.origin, changes.clock, changes.sequence
         self.now, self.voters, self.promise = changes.now, changes.voters, changes.promise
         self.wall_offset, self.ticket, self.received_events = wall_offset, ticket, changes.received_events
+
+    def _limit_runs(self) -> None:
+        """A run keeps its values after they have expired, so a failing disk would keep all values that pass."""
+        if self.run_bytes <= MAX_RUN_BYTES:
+            return
+        for records, timer_ends in self.runs:
+            self.bulk_rows -= len(records)
+            for record, timer_end in zip_longest(records, timer_ends or ()):
+                if (dot := (record.origin, record.sequence)) not in self.removed:
+                    self.stored.setdefault(dot, StoredRecord(record, Area.SLOT, None, timer_end))
+        self.runs, self.run_bytes = [], 0
 
     def removed_by_origin(self) -> dict[Origin, list[int]]:
         sequences: dict[Origin, list[int]] = {}
@@ -182,6 +203,8 @@ class Commit:
         self.shares += later.shares
         self.runs += later.runs
         self.bulk_rows += later.bulk_rows
+        self.run_bytes += later.run_bytes
+        self._limit_runs()
         self.origin, self.clock, self.sequence = later.origin, later.clock, later.sequence
         self.now, self.voters, self.promise = later.now, later.voters, later.promise
         self.wall_offset, self.ticket = later.wall_offset, later.ticket
@@ -198,13 +221,14 @@ class Storage:
         file_bytes: the size of the database and its write-ahead log, as of the last check.
     """
 
-    def __init__(self, path: str | Path, cluster: str, node_id: str) -> None:
+    def __init__(self, path: str | Path, cluster: str, node_id: str, max_data_bytes: int = 4 << 30) -> None:
         self.error = ""
         self.operation: DiskOperation | None = None
         self.commits = 0
         self.commit_seconds = 0.0
         self.file_bytes = 0
         self._directory = Directory(path)
+        self._max_backlog = max(int(BACKLOG_SHARE * max_data_bytes) // BYTES_PER_PENDING_CHANGE, CLIENT_MARGIN)
         self._cluster = cluster
         self._node_id = node_id
         self._connection: sqlite3.Connection
@@ -499,14 +523,18 @@ class Storage:
         """Reject changes from peers while too many are waiting for a failing or slow disk.
 
         Raises:
-            LimitError: the backlog exceeds `MAX_PENDING_CHANGES`.
+            LimitError: the backlog exceeds `MAX_PENDING_CHANGES`, or its share of `max_data_bytes`.
         """
-        if self.pending > MAX_PENDING_CHANGES:
+        if self.is_backlog_full:
             raise LimitError(
-                f"more than {MAX_PENDING_CHANGES:,} changes are waiting for "
-                f"this node's disk: {self.error or 'it is too slow'}",
+                f"{self.pending:,} changes are waiting for this node's disk: {self.error or 'it is too slow'}",
                 reason=Reason.DISK_FAILED,
             )
+
+    @property
+    def is_backlog_full(self) -> bool:
+        """Whether `check_backlog` fails."""
+        return self.pending > min(MAX_PENDING_CHANGES, self._max_backlog)
 
     @property
     def pending(self) -> int:

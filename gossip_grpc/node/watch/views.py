@@ -228,6 +228,7 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
             old_value=None if old is None else common.encode_value(old),
             dot=common.encode_dot(update.record),
             clock=update.record.clock,
+            root_clock=_root_clock_of(update.record),
             resume_token=token,
         )
         if response.ByteSize() > MAX_EVENT_BYTES:
@@ -328,6 +329,10 @@ class SetView(_PrefixView[SetUpdate, tuple[str, SortKey], set_pb2.SetServiceWatc
         )
 
 
+def _root_clock_of(record: Record) -> int:
+    return 0 if record.lineage is None else record.lineage.root_clock
+
+
 def _estimate_chunk(records: list[Record]) -> int:
     return sum([ITEM_BYTES + 2 * len(record.slot) + len(value_of(record) or "") for record in records])
 
@@ -338,6 +343,8 @@ def _encode_snapshot_entries(records: list[Record]) -> PackedResponses:
     dot, origin, parts = response.dot, None, []
     for record in common.refill_entry(response.entry, records):
         response.key, response.clock, dot.sequence = record.slot, record.clock, record.sequence
+        if record.lineage is not None or response.root_clock:
+            response.root_clock = _root_clock_of(record)
         if record.origin is not origin:
             dot.origin.node_id, dot.origin.generation = origin = record.origin
         parts.append(message.SerializeToString())

@@ -379,11 +379,12 @@ class _NodeCollector:
         parts = list(self._node.memory.by_part().items())
         yield _gauge("gossip_memory_bytes", "Estimated memory of the process, by part.", parts, "part")
         yield _gauge("gossip_records_limit", "The setting max_records.", self._node.limits.max_records)
-        yield _gauge("gossip_data_memory_limit_bytes", "The setting max_data_bytes.", self._node.limits.max_data_bytes)
+        text = "The smallest max_data_bytes of the running members."
+        yield _gauge("gossip_data_memory_limit_bytes", text, self._node.engine.writes.capacity.data_limit)
         yield _gauge("gossip_tombstones_blocked", "Tombstones kept only for an unresponsive node.", store.purge_blocked)
         yield _counter("gossip_records_expired", "Values that have expired.", stats.expired)
-        yield _counter("gossip_tombstones_purged", "Tombstones purged after their retention.", stats.purged)
-        text = "Deduplication records evicted early; a retried increment may count twice."
+        yield _counter("gossip_tombstones_purged", "Tombstones purged.", stats.purged)
+        text = "Request IDs of finished calls that had no room during an outage."
         yield _counter("gossip_receipts_evicted", text, stats.receipts_evicted)
         coverage = store.coverage
         holes = coverage.gap_count

@@ -41,6 +41,7 @@ def write_with_each_durability(node, session):
             "KeyValueService.Put": key | value | {"node_bound": True},
             "KeyValueService.Delete": key,
             "KeyValueService.PutMany": {"entries": [key | value | {"ttl": DAY, "node_bound": True}]},
+            "KeyValueService.Touch": key | {"ttl": DAY},
             "KeyValueService.DeleteMany": {"entries": [key]},
             "KeyValueService.Apply": {"puts": [key | value | {"ttl": DAY}]},
             "CounterService.Add": key | {"amount": 2},

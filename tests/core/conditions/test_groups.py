@@ -111,7 +111,7 @@ def test_a_vote_counts_only_once_it_is_on_the_disk(nodes):
 
 def test_a_full_member_rejects_the_calls_that_their_group_has_no_room_for():
     world = start_site()
-    world.hosts["n1"].engine.writes._max_records = 3  # noqa: SLF001  scenarios have no such option
+    world.hosts["n1"].engine.writes.capacity.max_records = 3  # scenarios have no such option
     act(world, "create n1 a; create n1 b; create n1 c")
     assert finish(world, 3.0)[1:] == [ACKNOWLEDGED, ACKNOWLEDGED, LimitError("").reason]
 

@@ -64,7 +64,7 @@ def no_new_epoch() -> list[Patch]:
 
 
 def counters_are_purged_unsettled() -> list[Patch]:
-    return [(CounterPurge, "_check_purgeable", lambda *_: True)]
+    return [(CounterPurge, "_check_purgeable", lambda *_, **__: True)]
 
 
 def purges_raise_no_floor() -> list[Patch]:

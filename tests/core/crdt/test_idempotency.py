@@ -14,7 +14,6 @@ from gossip_grpc.core.crdt.counter.idempotency import VOID_BATCH_SIZE, ReceiptIn
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.messages import Records, Send
 from gossip_grpc.core.model.changes import CounterUpdate
-from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.core.model.records import Actor, CounterKey, Dot, Kind, Member, Origin, Record
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
@@ -149,8 +148,8 @@ def test_receipts_waiting_for_their_shares_cost_no_work() -> None:
 
 def test_a_waiting_receipt_can_expire() -> None:
     store = merged_store([AT_A[1], receipt("n", "s", 5, (20, 0), A, 9)], [AT_B[0], receipt("n", "s", 5, (20, 0), B, 9)])
-    store.merge([AT_D[0]], 0.0)
-    store.forget_receipts(0.0, 60.0, 1)
+    store.merge([AT_D[0]], 30.0)
+    store.forget_receipts(60.0, 60.0, 0)
     assert len(store.receipts) == 1
     assert store.void_duplicates(0.0) == []
 
@@ -269,13 +268,12 @@ def test_receipts_expire_after_their_retention_and_never_return() -> None:
     assert (store.counters.value("n"), store.fingerprint) == before
 
 
-def test_the_oldest_receipts_are_evicted_beyond_the_limit() -> None:
+def test_no_receipt_is_evicted_while_its_request_may_be_retried() -> None:
     store = Store(C)
     for number in range(5):
         store.merge([receipt("n", f"r{number}", 1, (1, 0), A, number + 1)], float(number))
-    store.forget_receipts(5.0, 60.0, 2)
-    assert store.receipts.evicted == 3
-    assert sorted(record.slot[1] for record in store.records()) == ["r3", "r4"]
+    store.forget_receipts(5.0, 60.0, 0)
+    assert (len(store.receipts), store.receipts.evicted) == (5, 0)
 
 
 def test_pending_duplicates_are_still_found_after_one_of_three_receipts_expires() -> None:
@@ -472,22 +470,19 @@ def test_a_leaving_node_writes_no_voids() -> None:
 
 
 def test_a_node_expires_receipts_according_to_its_settings() -> None:
-    engine = node(request_retention=10.0, limits=Limits(max_receipts=1))
+    engine = node(request_retention=10.0)
     add(engine)
     add(engine, request_id="s")
     engine.tick(2.0)
-    assert len(engine.store.receipts) == 1
-    assert engine.stats.receipts_evicted == 1
+    assert len(engine.store.receipts) == 2
     engine.tick(12.0)
     assert len(engine.store.receipts) == 0
-    assert engine.stats.receipts_evicted == 1
 
 
-def test_a_node_retains_the_last_100000_receipts_for_an_hour() -> None:
+def test_a_node_retains_a_receipt_for_an_hour() -> None:
     engine = node()
     add(engine)
     engine.tick(3_599.0)
     assert add(engine) is not None
     engine.tick(3_601.0)
     assert add(engine) is None
-    assert engine.settings.limits.max_receipts == 100_000

@@ -7,7 +7,8 @@ import pytest
 
 from gossip_grpc import Node, ResourceExhaustedError
 from gossip_grpc.common.platforms.process_data import read_cgroup_limits
-from tests.support.nodes import config
+from gossip_grpc.core.replica.capacity import ProcessMemory
+from tests.support.nodes import config, settle, until
 from tests.support.processes import DEADLINE
 
 LIMIT = 1 << 20
@@ -24,12 +25,14 @@ async def fill(write):
     pytest.fail("the node has no limit")
 
 
-@pytest.mark.parametrize("kind", ["values", "long keys", "sets", "counters", "windows"])
+@pytest.mark.parametrize("kind", ["values", "long keys", "keys outside ASCII", "sets", "counters", "windows", "IDs"])
 async def test_every_kind_of_data_stops_at_the_limit(kind):
     async with Node(config(max_data_bytes=LIMIT)) as node:
         writes = {
             "values": lambda key: node.kv.put(key, bytes(50_000)),
             "long keys": lambda key: node.kv.put(key.zfill(500), "", ttl=3600),
+            "keys outside ASCII": lambda key: node.kv.put("\N{ROCKET}" + key.zfill(300), ""),
+            "IDs": lambda key: node.counter.add("c" * 500, 1, request_id=key.zfill(128)),
             "sets": lambda key: node.set.add("set", key.zfill(5_000)),
             "counters": lambda key: node.counter.add(key.zfill(500), 1),
             "windows": lambda key: node.counter.add(key.zfill(500), 1, window=86_400),
@@ -58,6 +61,49 @@ async def test_a_flood_of_windows_leaves_room_for_other_data():
         assert 20 <= await fill(lambda key: node.kv.put(key, bytes(10_000))) <= 26
 
 
+async def test_the_smallest_limit_of_the_running_members_applies():
+    async with Node(config("large")) as large:
+        async with Node(config("small", large, max_data_bytes=LIMIT)) as small:
+            await settle(large, small)
+            await until(lambda: large.engine.writes.capacity.data_limit == LIMIT)
+            with pytest.raises(ResourceExhaustedError, match=r"1\.0 MiB at the member small"):
+                await large.kv.put("key", bytes(LIMIT))
+            await large.kv.put("key", bytes(LIMIT - 50_000))
+            status = await large.status()
+            assert status.limits["max_data_bytes"].limit == LIMIT
+            assert any("max_data_bytes of the member small" in problem for problem in status.problems)
+        await until(lambda: large.engine.writes.capacity.data_limit > LIMIT)
+        await large.kv.put("other", bytes(LIMIT))
+
+
+async def test_a_full_node_passes_a_lock_on():
+    async with Node(config(max_data_bytes=LIMIT)) as node:
+        await fill(lambda key: node.kv.put(key, "v" * 500))
+        for _ in range(2):
+            async with node.lock("leader", wait=10):
+                assert (await node.status()).usage["locks"].records
+
+
+async def test_status_says_that_the_process_is_short_of_memory():
+    async with Node(config()) as node:
+        node.engine.writes.capacity.watch_process(lambda: ProcessMemory(990 << 20, 1000 << 20))
+        with pytest.raises(ResourceExhaustedError, match="its process uses 990 of the 1,000 MiB"):
+            await node.kv.put("key", "value")
+        assert any("uses 99% of its memory limit" in problem for problem in (await node.status()).problems)
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("limit", ["RLIMIT_DATA", "RLIMIT_AS"])
+def test_each_limit_is_compared_with_the_memory_that_it_counts(limit):
+    """Untouched pages are not resident, and yet count towards these limits."""
+    program = (
+        "import mmap, resource; from gossip_grpc.common.platforms.process_data import MemoryLimits; "
+        f"resource.setrlimit(resource.{limit}, (8 << 30, -1)); pages = mmap.mmap(-1, 2 << 30, mmap.MAP_PRIVATE); "
+        "print(*[size >> 30 for size in MemoryLimits().measure_tightest()])"
+    )
+    assert subprocess.check_output([sys.executable, "-c", program], timeout=DEADLINE).split() == [b"2", b"8"]
+
+
 @pytest.mark.real
 def test_the_default_is_half_of_the_memory_that_the_process_may_use():
     program = (
@@ -72,10 +118,11 @@ def test_the_limits_of_a_control_group_and_its_ancestors_count(tmp_path):
         "proc/self/cgroup": "5:cpu:/other\n4:memory:/hidden\n0::/slice/unit\n",
         "sys/fs/cgroup/memory/memory.limit_in_bytes": "100\n",
         "sys/fs/cgroup/slice/unit/memory.max": "max\n",
+        "sys/fs/cgroup/slice/unit/memory.high": "150\n",
         "sys/fs/cgroup/slice/memory.max": "200\n",
     }
     assert read_cgroup_limits(tmp_path) == []
     for name, text in files.items():
         (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
         (tmp_path / name).write_text(text)
-    assert read_cgroup_limits(tmp_path) == [100, 200]
+    assert read_cgroup_limits(tmp_path) == [100, 150, 200]

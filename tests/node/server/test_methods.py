@@ -44,7 +44,7 @@ class Servicer:
             yield kv_pb2.KeyValueServiceWatchResponse(key=request.prefix + letter)
         raise LocalError("no more")
 
-    Apply = Delete = DeleteMany = GetMany = List = Get
+    Apply = Touch = Delete = DeleteMany = GetMany = List = Get
 
 
 def methods(authorize: Authorize | None = None) -> MethodTable:

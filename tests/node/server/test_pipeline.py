@@ -63,7 +63,7 @@ class Servicer:
             raise LocalError("key is empty", field="key")
         return kv_pb2.KeyValueServiceGetResponse(entry=kv_pb2.Entry(key=request.key))
 
-    Apply = Put = Delete = DeleteMany = GetMany = List = PutMany = Watch = Get
+    Apply = Put = Touch = Delete = DeleteMany = GetMany = List = PutMany = Watch = Get
 
 
 class Stream:

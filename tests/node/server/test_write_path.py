@@ -24,7 +24,8 @@ HITS = {"key": "hits", "limit": 99, "window": DAY}
 REPORT = {"limit": 99, "window_milliseconds": 86_400_000, "keys": ["hits"], "hits": [1]}
 
 WRITES = {
-    "kv.Put": {"key": "put", "value": TEXT},
+    "kv.Put": {"key": "put", "value": TEXT, "ttl": "3600s"},
+    "kv.Touch": {"key": "put", "ttl": DAY},
     "kv.PutMany": {"entries": [{"key": "many", "value": TEXT}]},
     "kv.Apply": {"puts": [{"key": "applied", "value": TEXT}], "conditions": [{"key": "absent", "absent": True}]},
     "kv.Delete": {"key": "put"},

@@ -79,7 +79,7 @@ def memory() -> Iterator[sqlite3.Connection]:
 
 # Round trips
 
-INSERT_ROW = f"INSERT INTO records VALUES ({', '.join('?' * len(schema.RECORD_COLUMNS))}, NULL)"  # noqa: S608  constants
+INSERT_ROW = f"INSERT INTO records VALUES ({', '.join('?' * len(schema.RECORD_COLUMNS))}, NULL, NULL)"  # noqa: S608  constants
 any_stored = st.builds(StoredRecord, any_record, st.sampled_from(Area), st.none(), st.none())
 
 

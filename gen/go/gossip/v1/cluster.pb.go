@@ -676,8 +676,8 @@ type GossipCounters struct {
 	Expired uint64 `protobuf:"varint,17,opt,name=expired,proto3" json:"expired,omitempty"`
 	// Tombstones purged after their retention.
 	Purged uint64 `protobuf:"varint,18,opt,name=purged,proto3" json:"purged,omitempty"`
-	// Deduplication receipts that were evicted early, because there were more than 100,000. A retry of such an increment
-	// counts twice.
+	// Request IDs of finished calls that had no room while a member was unreachable. An increment counts twice if that
+	// member has applied it too.
 	ReceiptsEvicted uint64 `protobuf:"varint,19,opt,name=receipts_evicted,json=receiptsEvicted,proto3" json:"receipts_evicted,omitempty"`
 	// Records broadcast to neighbours, counting every copy.
 	RecordsSent uint64 `protobuf:"varint,20,opt,name=records_sent,json=recordsSent,proto3" json:"records_sent,omitempty"`
@@ -1866,7 +1866,8 @@ func (x *ZoneStatus) GetMissingWrites() uint64 {
 // A node's usage for one data type.
 type DataUsage struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// One of `keys`, `counters`, `windows`, `sets`, `events`, `services`, `receipts` and `members`. More may follow.
+	// One of `keys`, `counters`, `windows`, `sets`, `events`, `services`, `locks`, `receipts` and `members`. More may
+	// follow.
 	DataType string `protobuf:"bytes,1,opt,name=data_type,json=dataType,proto3" json:"data_type,omitempty"`
 	// Records, including tombstones and superseded records.
 	Records uint64 `protobuf:"varint,2,opt,name=records,proto3" json:"records,omitempty"`

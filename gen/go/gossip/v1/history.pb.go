@@ -171,7 +171,10 @@ type Version struct {
 	// When the value's TTL ends, or would have ended. Absent if it has none, or if the stored version lacks it.
 	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,10,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
 	// Whether the value is bound to the node that accepted it.
-	NodeBound     bool `protobuf:"varint,11,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
+	NodeBound bool `protobuf:"varint,11,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
+	// An opaque sort key for a version that does not rank by `clock` and `dot`: a conditional write, which ranks with the
+	// write that it builds on, or a value that has been touched. Empty otherwise.
+	Rank          []byte `protobuf:"bytes,12,opt,name=rank,proto3" json:"rank,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -281,6 +284,13 @@ func (x *Version) GetNodeBound() bool {
 		return x.NodeBound
 	}
 	return false
+}
+
+func (x *Version) GetRank() []byte {
+	if x != nil {
+		return x.Rank
+	}
+	return nil
 }
 
 // A period in which a journal may have missed versions.
@@ -988,7 +998,7 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"credential\x18\x01 \x01(\tR\n" +
 	"credential\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
-	"\x04host\x18\x03 \x01(\tR\x04host\"\xb6\x03\n" +
+	"\x04host\x18\x03 \x01(\tR\x04host\"\xca\x03\n" +
 	"\aVersion\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12\x1b\n" +
@@ -1004,7 +1014,8 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\n" +
 	"expireTime\x12\x1d\n" +
 	"\n" +
-	"node_bound\x18\v \x01(\bR\tnodeBound\"\x94\x01\n" +
+	"node_bound\x18\v \x01(\bR\tnodeBound\x12\x12\n" +
+	"\x04rank\x18\f \x01(\fR\x04rank\"\x94\x01\n" +
 	"\n" +
 	"HistoryGap\x129\n" +
 	"\n" +

@@ -745,6 +745,153 @@ func (x *KeyValueServiceDeleteResponse) GetFound() bool {
 	return false
 }
 
+// Request of Touch.
+type KeyValueServiceTouchRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	// The time from now for which the key lives at least: 1 ms to ten years. Required.
+	Ttl *durationpb.Duration `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// The touch applies to a value that reflects all writes that this session has seen. The node first waits for them, as
+	// in a read. Absent: no wait.
+	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability that the write must have before the node responds. Default: the highest that the node offers.
+	Durability    Durability `protobuf:"varint,4,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceTouchRequest) Reset() {
+	*x = KeyValueServiceTouchRequest{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceTouchRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceTouchRequest) ProtoMessage() {}
+
+func (x *KeyValueServiceTouchRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceTouchRequest.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceTouchRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *KeyValueServiceTouchRequest) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+func (x *KeyValueServiceTouchRequest) GetTtl() *durationpb.Duration {
+	if x != nil {
+		return x.Ttl
+	}
+	return nil
+}
+
+func (x *KeyValueServiceTouchRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeyValueServiceTouchRequest) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+// Response of Touch.
+type KeyValueServiceTouchResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Session token of this touch. If nothing was written, it is that of the key's last write, as in Get.
+	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability of the write, which is at least the requested one.
+	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// Whether the key has a value at this node. If not, nothing was written.
+	Found bool `protobuf:"varint,3,opt,name=found,proto3" json:"found,omitempty"`
+	// When the key expires now. Absent if it has no value, or no TTL.
+	ExpireTime    *timestamppb.Timestamp `protobuf:"bytes,4,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *KeyValueServiceTouchResponse) Reset() {
+	*x = KeyValueServiceTouchResponse{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *KeyValueServiceTouchResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*KeyValueServiceTouchResponse) ProtoMessage() {}
+
+func (x *KeyValueServiceTouchResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use KeyValueServiceTouchResponse.ProtoReflect.Descriptor instead.
+func (*KeyValueServiceTouchResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *KeyValueServiceTouchResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *KeyValueServiceTouchResponse) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+func (x *KeyValueServiceTouchResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *KeyValueServiceTouchResponse) GetExpireTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.ExpireTime
+	}
+	return nil
+}
+
 // Request of List.
 type KeyValueServiceListRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -774,7 +921,7 @@ type KeyValueServiceListRequest struct {
 
 func (x *KeyValueServiceListRequest) Reset() {
 	*x = KeyValueServiceListRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	mi := &file_gossip_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -786,7 +933,7 @@ func (x *KeyValueServiceListRequest) String() string {
 func (*KeyValueServiceListRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	mi := &file_gossip_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -799,7 +946,7 @@ func (x *KeyValueServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceListRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *KeyValueServiceListRequest) GetPrefix() string {
@@ -873,7 +1020,7 @@ type KeyValueServiceListResponse struct {
 
 func (x *KeyValueServiceListResponse) Reset() {
 	*x = KeyValueServiceListResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -885,7 +1032,7 @@ func (x *KeyValueServiceListResponse) String() string {
 func (*KeyValueServiceListResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -898,7 +1045,7 @@ func (x *KeyValueServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceListResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *KeyValueServiceListResponse) GetEntries() []*Entry {
@@ -939,7 +1086,7 @@ type PutManyEntry struct {
 
 func (x *PutManyEntry) Reset() {
 	*x = PutManyEntry{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[11]
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -951,7 +1098,7 @@ func (x *PutManyEntry) String() string {
 func (*PutManyEntry) ProtoMessage() {}
 
 func (x *PutManyEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[11]
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -964,7 +1111,7 @@ func (x *PutManyEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutManyEntry.ProtoReflect.Descriptor instead.
 func (*PutManyEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *PutManyEntry) GetKey() string {
@@ -1011,7 +1158,7 @@ type KeyValueServicePutManyRequest struct {
 
 func (x *KeyValueServicePutManyRequest) Reset() {
 	*x = KeyValueServicePutManyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1023,7 +1170,7 @@ func (x *KeyValueServicePutManyRequest) String() string {
 func (*KeyValueServicePutManyRequest) ProtoMessage() {}
 
 func (x *KeyValueServicePutManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1036,7 +1183,7 @@ func (x *KeyValueServicePutManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutManyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutManyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *KeyValueServicePutManyRequest) GetEntries() []*PutManyEntry {
@@ -1075,7 +1222,7 @@ type KeyValueServicePutManyResponse struct {
 
 func (x *KeyValueServicePutManyResponse) Reset() {
 	*x = KeyValueServicePutManyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1087,7 +1234,7 @@ func (x *KeyValueServicePutManyResponse) String() string {
 func (*KeyValueServicePutManyResponse) ProtoMessage() {}
 
 func (x *KeyValueServicePutManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1100,7 +1247,7 @@ func (x *KeyValueServicePutManyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutManyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutManyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *KeyValueServicePutManyResponse) GetSession() *Session {
@@ -1135,7 +1282,7 @@ type DeleteManyEntry struct {
 
 func (x *DeleteManyEntry) Reset() {
 	*x = DeleteManyEntry{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1147,7 +1294,7 @@ func (x *DeleteManyEntry) String() string {
 func (*DeleteManyEntry) ProtoMessage() {}
 
 func (x *DeleteManyEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1160,7 +1307,7 @@ func (x *DeleteManyEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteManyEntry.ProtoReflect.Descriptor instead.
 func (*DeleteManyEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DeleteManyEntry) GetKey() string {
@@ -1185,7 +1332,7 @@ type KeyValueServiceDeleteManyRequest struct {
 
 func (x *KeyValueServiceDeleteManyRequest) Reset() {
 	*x = KeyValueServiceDeleteManyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1197,7 +1344,7 @@ func (x *KeyValueServiceDeleteManyRequest) String() string {
 func (*KeyValueServiceDeleteManyRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1210,7 +1357,7 @@ func (x *KeyValueServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceDeleteManyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteManyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *KeyValueServiceDeleteManyRequest) GetEntries() []*DeleteManyEntry {
@@ -1249,7 +1396,7 @@ type KeyValueServiceDeleteManyResponse struct {
 
 func (x *KeyValueServiceDeleteManyResponse) Reset() {
 	*x = KeyValueServiceDeleteManyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1261,7 +1408,7 @@ func (x *KeyValueServiceDeleteManyResponse) String() string {
 func (*KeyValueServiceDeleteManyResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1274,7 +1421,7 @@ func (x *KeyValueServiceDeleteManyResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use KeyValueServiceDeleteManyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteManyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *KeyValueServiceDeleteManyResponse) GetSession() *Session {
@@ -1317,7 +1464,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1329,7 +1476,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1342,7 +1489,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *Condition) GetKey() string {
@@ -1433,7 +1580,7 @@ type ApplyPut struct {
 
 func (x *ApplyPut) Reset() {
 	*x = ApplyPut{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1592,7 @@ func (x *ApplyPut) String() string {
 func (*ApplyPut) ProtoMessage() {}
 
 func (x *ApplyPut) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1605,7 @@ func (x *ApplyPut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPut.ProtoReflect.Descriptor instead.
 func (*ApplyPut) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *ApplyPut) GetKey() string {
@@ -1520,7 +1667,7 @@ type KeyValueServiceApplyRequest struct {
 
 func (x *KeyValueServiceApplyRequest) Reset() {
 	*x = KeyValueServiceApplyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1679,7 @@ func (x *KeyValueServiceApplyRequest) String() string {
 func (*KeyValueServiceApplyRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1692,7 @@ func (x *KeyValueServiceApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceApplyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceApplyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *KeyValueServiceApplyRequest) GetConditions() []*Condition {
@@ -1603,7 +1750,7 @@ type Conflict struct {
 
 func (x *Conflict) Reset() {
 	*x = Conflict{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[20]
+	mi := &file_gossip_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1615,7 +1762,7 @@ func (x *Conflict) String() string {
 func (*Conflict) ProtoMessage() {}
 
 func (x *Conflict) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[20]
+	mi := &file_gossip_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1628,7 +1775,7 @@ func (x *Conflict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Conflict.ProtoReflect.Descriptor instead.
 func (*Conflict) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *Conflict) GetKey() string {
@@ -1655,14 +1802,16 @@ type KeyValueServiceApplyResponse struct {
 	// The ID of each write, by key, for a later condition. A deleted key that had no value is left out.
 	Dots map[string]*Dot `protobuf:"bytes,3,rep,name=dots,proto3" json:"dots,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// With `return_conflict`: the first condition that has failed. If it is present, nothing was written.
-	Conflict      *Conflict `protobuf:"bytes,4,opt,name=conflict,proto3" json:"conflict,omitempty"`
+	Conflict *Conflict `protobuf:"bytes,4,opt,name=conflict,proto3" json:"conflict,omitempty"`
+	// The `root_clock` (see Watch) of each write that has one, by key.
+	RootClocks    map[string]uint64 `protobuf:"bytes,5,rep,name=root_clocks,json=rootClocks,proto3" json:"root_clocks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyValueServiceApplyResponse) Reset() {
 	*x = KeyValueServiceApplyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[21]
+	mi := &file_gossip_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1674,7 +1823,7 @@ func (x *KeyValueServiceApplyResponse) String() string {
 func (*KeyValueServiceApplyResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceApplyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[21]
+	mi := &file_gossip_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1687,7 +1836,7 @@ func (x *KeyValueServiceApplyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceApplyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceApplyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *KeyValueServiceApplyResponse) GetSession() *Session {
@@ -1718,6 +1867,13 @@ func (x *KeyValueServiceApplyResponse) GetConflict() *Conflict {
 	return nil
 }
 
+func (x *KeyValueServiceApplyResponse) GetRootClocks() map[string]uint64 {
+	if x != nil {
+		return x.RootClocks
+	}
+	return nil
+}
+
 // Request of Watch.
 type KeyValueServiceWatchRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1741,7 +1897,7 @@ type KeyValueServiceWatchRequest struct {
 
 func (x *KeyValueServiceWatchRequest) Reset() {
 	*x = KeyValueServiceWatchRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[22]
+	mi := &file_gossip_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1753,7 +1909,7 @@ func (x *KeyValueServiceWatchRequest) String() string {
 func (*KeyValueServiceWatchRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[22]
+	mi := &file_gossip_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1766,7 +1922,7 @@ func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *KeyValueServiceWatchRequest) GetPrefix() string {
@@ -1839,6 +1995,9 @@ type KeyValueServiceWatchResponse struct {
 	// changes until one has this unset, and apply them together. Keep the collected changes when resuming, and discard
 	// them on RESET.
 	BatchContinues bool `protobuf:"varint,11,opt,name=batch_continues,json=batchContinues,proto3" json:"batch_continues,omitempty"`
+	// Of a touch, or a conditional write that names the key's earlier version: the clock at which it competes with other
+	// writes. 0 stands for `clock`. Writes of a key rank by this and then by `clock`, so `clock` alone can fall.
+	RootClock uint64 `protobuf:"varint,12,opt,name=root_clock,json=rootClock,proto3" json:"root_clock,omitempty"`
 	// In CURRENT and SYNC: the node's sync state.
 	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
 	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
@@ -1849,7 +2008,7 @@ type KeyValueServiceWatchResponse struct {
 
 func (x *KeyValueServiceWatchResponse) Reset() {
 	*x = KeyValueServiceWatchResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[23]
+	mi := &file_gossip_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1861,7 +2020,7 @@ func (x *KeyValueServiceWatchResponse) String() string {
 func (*KeyValueServiceWatchResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[23]
+	mi := &file_gossip_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1874,7 +2033,7 @@ func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *KeyValueServiceWatchResponse) GetKind() KeyValueEventKind {
@@ -1954,6 +2113,13 @@ func (x *KeyValueServiceWatchResponse) GetBatchContinues() bool {
 	return false
 }
 
+func (x *KeyValueServiceWatchResponse) GetRootClock() uint64 {
+	if x != nil {
+		return x.RootClock
+	}
+	return 0
+}
+
 func (x *KeyValueServiceWatchResponse) GetSync() *SyncState {
 	if x != nil {
 		return x.Sync
@@ -2026,7 +2192,22 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x14\n" +
-	"\x05found\x18\x03 \x01(\bR\x05found\"\x94\x02\n" +
+	"\x05found\x18\x03 \x01(\bR\x05found\"\xc1\x01\n" +
+	"\x1bKeyValueServiceTouchRequest\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12+\n" +
+	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12,\n" +
+	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x04 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\"\xd6\x01\n" +
+	"\x1cKeyValueServiceTouchResponse\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\x12\x14\n" +
+	"\x05found\x18\x03 \x01(\bR\x05found\x12;\n" +
+	"\vexpire_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
+	"expireTime\"\x94\x02\n" +
 	"\x1aKeyValueServiceListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
@@ -2102,17 +2283,22 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x0freturn_conflict\x18\x06 \x01(\bR\x0ereturnConflict\"D\n" +
 	"\bConflict\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
-	"\x05entry\x18\x02 \x01(\v2\x10.gossip.v1.EntryR\x05entry\"\xc4\x02\n" +
+	"\x05entry\x18\x02 \x01(\v2\x10.gossip.v1.EntryR\x05entry\"\xdd\x03\n" +
 	"\x1cKeyValueServiceApplyResponse\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12E\n" +
 	"\x04dots\x18\x03 \x03(\v21.gossip.v1.KeyValueServiceApplyResponse.DotsEntryR\x04dots\x12/\n" +
-	"\bconflict\x18\x04 \x01(\v2\x13.gossip.v1.ConflictR\bconflict\x1aG\n" +
+	"\bconflict\x18\x04 \x01(\v2\x13.gossip.v1.ConflictR\bconflict\x12X\n" +
+	"\vroot_clocks\x18\x05 \x03(\v27.gossip.v1.KeyValueServiceApplyResponse.RootClocksEntryR\n" +
+	"rootClocks\x1aG\n" +
 	"\tDotsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12$\n" +
-	"\x05value\x18\x02 \x01(\v2\x0e.gossip.v1.DotR\x05value:\x028\x01\"\x8c\x02\n" +
+	"\x05value\x18\x02 \x01(\v2\x0e.gossip.v1.DotR\x05value:\x028\x01\x1a=\n" +
+	"\x0fRootClocksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x8c\x02\n" +
 	"\x1bKeyValueServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
@@ -2120,7 +2306,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12#\n" +
 	"\rallow_batches\x18( \x01(\bR\fallowBatches\x12>\n" +
-	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xa7\x04\n" +
+	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xc6\x04\n" +
 	"\x1cKeyValueServiceWatchResponse\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.gossip.v1.KeyValueEventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2133,7 +2319,9 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x05cause\x18\t \x01(\tR\x05cause\x12=\n" +
 	"\fobserve_time\x18\n" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x12'\n" +
-	"\x0fbatch_continues\x18\v \x01(\bR\x0ebatchContinues\x12(\n" +
+	"\x0fbatch_continues\x18\v \x01(\bR\x0ebatchContinues\x12\x1d\n" +
+	"\n" +
+	"root_clock\x18\f \x01(\x04R\trootClock\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12=\n" +
 	"\x05batch\x18( \x03(\v2'.gossip.v1.KeyValueServiceWatchResponseR\x05batch*\xe0\x02\n" +
 	"\x11KeyValueEventKind\x12$\n" +
@@ -2146,13 +2334,14 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x1aKEY_VALUE_EVENT_KIND_SHOWN\x10\x06\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_EXPIRED\x10\a\x12 \n" +
 	"\x1cKEY_VALUE_EVENT_KIND_DELETED\x10\b\x12\x1d\n" +
-	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\xb0\a\n" +
+	"\x19KEY_VALUE_EVENT_KIND_SYNC\x10\x1e2\x94\b\n" +
 	"\x0fKeyValueService\x12\\\n" +
 	"\x03Get\x12$.gossip.v1.KeyValueServiceGetRequest\x1a%.gossip.v1.KeyValueServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12h\n" +
 	"\aGetMany\x12(.gossip.v1.KeyValueServiceGetManyRequest\x1a).gossip.v1.KeyValueServiceGetManyResponse\"\b\xf2\xe6&\x04\b\x17\x10\x01\x12^\n" +
 	"\x03Put\x12$.gossip.v1.KeyValueServicePutRequest\x1a%.gossip.v1.KeyValueServicePutResponse\"\n" +
 	"\xf2\xe6&\x06\b\x05\x10\x04\x18\x01\x12e\n" +
-	"\x06Delete\x12'.gossip.v1.KeyValueServiceDeleteRequest\x1a(.gossip.v1.KeyValueServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12_\n" +
+	"\x06Delete\x12'.gossip.v1.KeyValueServiceDeleteRequest\x1a(.gossip.v1.KeyValueServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12b\n" +
+	"\x05Touch\x12&.gossip.v1.KeyValueServiceTouchRequest\x1a'.gossip.v1.KeyValueServiceTouchResponse\"\b\xf2\xe6&\x04\b\x05\x10\x02\x12_\n" +
 	"\x04List\x12%.gossip.v1.KeyValueServiceListRequest\x1a&.gossip.v1.KeyValueServiceListResponse\"\b\xf2\xe6&\x04\b\x04\x10\x01\x12l\n" +
 	"\aPutMany\x12(.gossip.v1.KeyValueServicePutManyRequest\x1a).gossip.v1.KeyValueServicePutManyResponse\"\n" +
 	"\xf2\xe6&\x06\b\x06\x10\x04\x18\x01(\x01\x12s\n" +
@@ -2177,7 +2366,7 @@ func file_gossip_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 25)
+var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
 var file_gossip_v1_kv_proto_goTypes = []any{
 	(KeyValueEventKind)(0),                    // 0: gossip.v1.KeyValueEventKind
 	(*Entry)(nil),                             // 1: gossip.v1.Entry
@@ -2189,110 +2378,122 @@ var file_gossip_v1_kv_proto_goTypes = []any{
 	(*KeyValueServicePutResponse)(nil),        // 7: gossip.v1.KeyValueServicePutResponse
 	(*KeyValueServiceDeleteRequest)(nil),      // 8: gossip.v1.KeyValueServiceDeleteRequest
 	(*KeyValueServiceDeleteResponse)(nil),     // 9: gossip.v1.KeyValueServiceDeleteResponse
-	(*KeyValueServiceListRequest)(nil),        // 10: gossip.v1.KeyValueServiceListRequest
-	(*KeyValueServiceListResponse)(nil),       // 11: gossip.v1.KeyValueServiceListResponse
-	(*PutManyEntry)(nil),                      // 12: gossip.v1.PutManyEntry
-	(*KeyValueServicePutManyRequest)(nil),     // 13: gossip.v1.KeyValueServicePutManyRequest
-	(*KeyValueServicePutManyResponse)(nil),    // 14: gossip.v1.KeyValueServicePutManyResponse
-	(*DeleteManyEntry)(nil),                   // 15: gossip.v1.DeleteManyEntry
-	(*KeyValueServiceDeleteManyRequest)(nil),  // 16: gossip.v1.KeyValueServiceDeleteManyRequest
-	(*KeyValueServiceDeleteManyResponse)(nil), // 17: gossip.v1.KeyValueServiceDeleteManyResponse
-	(*Condition)(nil),                         // 18: gossip.v1.Condition
-	(*ApplyPut)(nil),                          // 19: gossip.v1.ApplyPut
-	(*KeyValueServiceApplyRequest)(nil),       // 20: gossip.v1.KeyValueServiceApplyRequest
-	(*Conflict)(nil),                          // 21: gossip.v1.Conflict
-	(*KeyValueServiceApplyResponse)(nil),      // 22: gossip.v1.KeyValueServiceApplyResponse
-	(*KeyValueServiceWatchRequest)(nil),       // 23: gossip.v1.KeyValueServiceWatchRequest
-	(*KeyValueServiceWatchResponse)(nil),      // 24: gossip.v1.KeyValueServiceWatchResponse
-	nil,                                       // 25: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
-	(*Value)(nil),                             // 26: gossip.v1.Value
-	(*Dot)(nil),                               // 27: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),             // 28: google.protobuf.Timestamp
-	(*Session)(nil),                           // 29: gossip.v1.Session
-	(Durability)(0),                           // 30: gossip.v1.Durability
-	(*durationpb.Duration)(nil),               // 31: google.protobuf.Duration
-	(*SyncState)(nil),                         // 32: gossip.v1.SyncState
+	(*KeyValueServiceTouchRequest)(nil),       // 10: gossip.v1.KeyValueServiceTouchRequest
+	(*KeyValueServiceTouchResponse)(nil),      // 11: gossip.v1.KeyValueServiceTouchResponse
+	(*KeyValueServiceListRequest)(nil),        // 12: gossip.v1.KeyValueServiceListRequest
+	(*KeyValueServiceListResponse)(nil),       // 13: gossip.v1.KeyValueServiceListResponse
+	(*PutManyEntry)(nil),                      // 14: gossip.v1.PutManyEntry
+	(*KeyValueServicePutManyRequest)(nil),     // 15: gossip.v1.KeyValueServicePutManyRequest
+	(*KeyValueServicePutManyResponse)(nil),    // 16: gossip.v1.KeyValueServicePutManyResponse
+	(*DeleteManyEntry)(nil),                   // 17: gossip.v1.DeleteManyEntry
+	(*KeyValueServiceDeleteManyRequest)(nil),  // 18: gossip.v1.KeyValueServiceDeleteManyRequest
+	(*KeyValueServiceDeleteManyResponse)(nil), // 19: gossip.v1.KeyValueServiceDeleteManyResponse
+	(*Condition)(nil),                         // 20: gossip.v1.Condition
+	(*ApplyPut)(nil),                          // 21: gossip.v1.ApplyPut
+	(*KeyValueServiceApplyRequest)(nil),       // 22: gossip.v1.KeyValueServiceApplyRequest
+	(*Conflict)(nil),                          // 23: gossip.v1.Conflict
+	(*KeyValueServiceApplyResponse)(nil),      // 24: gossip.v1.KeyValueServiceApplyResponse
+	(*KeyValueServiceWatchRequest)(nil),       // 25: gossip.v1.KeyValueServiceWatchRequest
+	(*KeyValueServiceWatchResponse)(nil),      // 26: gossip.v1.KeyValueServiceWatchResponse
+	nil,                                       // 27: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	nil,                                       // 28: gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
+	(*Value)(nil),                             // 29: gossip.v1.Value
+	(*Dot)(nil),                               // 30: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),             // 31: google.protobuf.Timestamp
+	(*Session)(nil),                           // 32: gossip.v1.Session
+	(Durability)(0),                           // 33: gossip.v1.Durability
+	(*durationpb.Duration)(nil),               // 34: google.protobuf.Duration
+	(*SyncState)(nil),                         // 35: gossip.v1.SyncState
 }
 var file_gossip_v1_kv_proto_depIdxs = []int32{
-	26, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
-	27, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
-	28, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
-	29, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
-	29, // 4: gossip.v1.KeyValueServiceGetManyRequest.session:type_name -> gossip.v1.Session
+	29, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
+	30, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
+	31, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
+	32, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
+	32, // 4: gossip.v1.KeyValueServiceGetManyRequest.session:type_name -> gossip.v1.Session
 	1,  // 5: gossip.v1.KeyValueServiceGetManyResponse.entries:type_name -> gossip.v1.Entry
-	29, // 6: gossip.v1.KeyValueServiceGetManyResponse.session:type_name -> gossip.v1.Session
+	32, // 6: gossip.v1.KeyValueServiceGetManyResponse.session:type_name -> gossip.v1.Session
 	1,  // 7: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
-	29, // 8: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
-	26, // 9: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
-	29, // 10: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
-	30, // 11: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
-	31, // 12: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
-	29, // 13: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
-	30, // 14: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
-	28, // 15: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
-	29, // 16: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	30, // 17: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	29, // 18: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	30, // 19: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	29, // 20: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 21: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
-	26, // 22: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
-	31, // 23: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
-	12, // 24: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
-	29, // 25: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
-	30, // 26: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
-	29, // 27: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
-	30, // 28: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
-	15, // 29: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
-	29, // 30: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
-	30, // 31: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
-	29, // 32: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
-	30, // 33: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
-	27, // 34: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
-	26, // 35: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
-	31, // 36: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
-	28, // 37: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
-	18, // 38: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
-	19, // 39: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
-	29, // 40: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
-	30, // 41: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
-	1,  // 42: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
-	29, // 43: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
-	30, // 44: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
-	25, // 45: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
-	21, // 46: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
-	29, // 47: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 48: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
-	1,  // 49: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
-	26, // 50: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
-	27, // 51: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	28, // 52: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	32, // 53: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	24, // 54: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
-	27, // 55: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
-	2,  // 56: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	3,  // 57: gossip.v1.KeyValueService.GetMany:input_type -> gossip.v1.KeyValueServiceGetManyRequest
-	6,  // 58: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	8,  // 59: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	10, // 60: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	13, // 61: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	16, // 62: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
-	20, // 63: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
-	23, // 64: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	5,  // 65: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	4,  // 66: gossip.v1.KeyValueService.GetMany:output_type -> gossip.v1.KeyValueServiceGetManyResponse
-	7,  // 67: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	9,  // 68: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	11, // 69: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	14, // 70: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	17, // 71: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
-	22, // 72: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
-	24, // 73: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	65, // [65:74] is the sub-list for method output_type
-	56, // [56:65] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	32, // 8: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
+	29, // 9: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
+	32, // 10: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
+	33, // 11: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
+	34, // 12: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
+	32, // 13: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
+	33, // 14: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
+	31, // 15: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
+	32, // 16: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	33, // 17: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	32, // 18: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	33, // 19: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	34, // 20: gossip.v1.KeyValueServiceTouchRequest.ttl:type_name -> google.protobuf.Duration
+	32, // 21: gossip.v1.KeyValueServiceTouchRequest.session:type_name -> gossip.v1.Session
+	33, // 22: gossip.v1.KeyValueServiceTouchRequest.durability:type_name -> gossip.v1.Durability
+	32, // 23: gossip.v1.KeyValueServiceTouchResponse.session:type_name -> gossip.v1.Session
+	33, // 24: gossip.v1.KeyValueServiceTouchResponse.durability:type_name -> gossip.v1.Durability
+	31, // 25: gossip.v1.KeyValueServiceTouchResponse.expire_time:type_name -> google.protobuf.Timestamp
+	32, // 26: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 27: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
+	29, // 28: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
+	34, // 29: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
+	14, // 30: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
+	32, // 31: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
+	33, // 32: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
+	32, // 33: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
+	33, // 34: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
+	17, // 35: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
+	32, // 36: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
+	33, // 37: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
+	32, // 38: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
+	33, // 39: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
+	30, // 40: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
+	29, // 41: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
+	34, // 42: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
+	31, // 43: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
+	20, // 44: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
+	21, // 45: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
+	32, // 46: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
+	33, // 47: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
+	1,  // 48: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
+	32, // 49: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
+	33, // 50: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
+	27, // 51: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	23, // 52: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
+	28, // 53: gossip.v1.KeyValueServiceApplyResponse.root_clocks:type_name -> gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
+	32, // 54: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 55: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
+	1,  // 56: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
+	29, // 57: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
+	30, // 58: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	31, // 59: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	35, // 60: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	26, // 61: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	30, // 62: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
+	2,  // 63: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	3,  // 64: gossip.v1.KeyValueService.GetMany:input_type -> gossip.v1.KeyValueServiceGetManyRequest
+	6,  // 65: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	8,  // 66: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	10, // 67: gossip.v1.KeyValueService.Touch:input_type -> gossip.v1.KeyValueServiceTouchRequest
+	12, // 68: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	15, // 69: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	18, // 70: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
+	22, // 71: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
+	25, // 72: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	5,  // 73: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	4,  // 74: gossip.v1.KeyValueService.GetMany:output_type -> gossip.v1.KeyValueServiceGetManyResponse
+	7,  // 75: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	9,  // 76: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	11, // 77: gossip.v1.KeyValueService.Touch:output_type -> gossip.v1.KeyValueServiceTouchResponse
+	13, // 78: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	16, // 79: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	19, // 80: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
+	24, // 81: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
+	26, // 82: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	73, // [73:83] is the sub-list for method output_type
+	63, // [63:73] is the sub-list for method input_type
+	63, // [63:63] is the sub-list for extension type_name
+	63, // [63:63] is the sub-list for extension extendee
+	0,  // [0:63] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }
@@ -2301,7 +2502,7 @@ func file_gossip_v1_kv_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
-	file_gossip_v1_kv_proto_msgTypes[17].OneofWrappers = []any{
+	file_gossip_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
 		(*Condition_Dot)(nil),
 		(*Condition_Absent)(nil),
 		(*Condition_Hold)(nil),
@@ -2312,7 +2513,7 @@ func file_gossip_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_kv_proto_rawDesc), len(file_gossip_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   25,
+			NumMessages:   28,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

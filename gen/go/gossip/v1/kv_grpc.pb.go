@@ -23,6 +23,7 @@ const (
 	KeyValueService_GetMany_FullMethodName    = "/gossip.v1.KeyValueService/GetMany"
 	KeyValueService_Put_FullMethodName        = "/gossip.v1.KeyValueService/Put"
 	KeyValueService_Delete_FullMethodName     = "/gossip.v1.KeyValueService/Delete"
+	KeyValueService_Touch_FullMethodName      = "/gossip.v1.KeyValueService/Touch"
 	KeyValueService_List_FullMethodName       = "/gossip.v1.KeyValueService/List"
 	KeyValueService_PutMany_FullMethodName    = "/gossip.v1.KeyValueService/PutMany"
 	KeyValueService_DeleteMany_FullMethodName = "/gossip.v1.KeyValueService/DeleteMany"
@@ -42,10 +43,11 @@ const (
 //
 // A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
 // have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-// other keys before or after the newer value.
+// other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+// concurrent Put or Delete, and keeps its other keys.
 type KeyValueServiceClient interface {
-	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
-	// in the ErrorInfo metadata is the delete's session token, as base64url.
+	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key may have been
+	// deleted, `session` in the ErrorInfo metadata is a session token that covers the delete, as base64url.
 	Get(ctx context.Context, in *KeyValueServiceGetRequest, opts ...grpc.CallOption) (*KeyValueServiceGetResponse, error)
 	// Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all.
 	GetMany(ctx context.Context, in *KeyValueServiceGetManyRequest, opts ...grpc.CallOption) (*KeyValueServiceGetManyResponse, error)
@@ -57,6 +59,12 @@ type KeyValueServiceClient interface {
 	// Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
 	// Delete is unconditional.
 	Delete(ctx context.Context, in *KeyValueServiceDeleteRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteResponse, error)
+	// Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
+	// loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
+	// voters. It never shortens a TTL, and a key without a TTL keeps none.
+	//
+	// INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+	Touch(ctx context.Context, in *KeyValueServiceTouchRequest, opts ...grpc.CallOption) (*KeyValueServiceTouchResponse, error)
 	// Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
 	// regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. Each page
 	// is a snapshot, so an atomic batch cannot change it halfway.
@@ -145,6 +153,16 @@ func (c *keyValueServiceClient) Delete(ctx context.Context, in *KeyValueServiceD
 	return out, nil
 }
 
+func (c *keyValueServiceClient) Touch(ctx context.Context, in *KeyValueServiceTouchRequest, opts ...grpc.CallOption) (*KeyValueServiceTouchResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(KeyValueServiceTouchResponse)
+	err := c.cc.Invoke(ctx, KeyValueService_Touch_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 func (c *keyValueServiceClient) List(ctx context.Context, in *KeyValueServiceListRequest, opts ...grpc.CallOption) (*KeyValueServiceListResponse, error) {
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(KeyValueServiceListResponse)
@@ -219,10 +237,11 @@ type KeyValueService_WatchClient = grpc.ServerStreamingClient[KeyValueServiceWat
 //
 // A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
 // have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-// other keys before or after the newer value.
+// other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+// concurrent Put or Delete, and keeps its other keys.
 type KeyValueServiceServer interface {
-	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
-	// in the ErrorInfo metadata is the delete's session token, as base64url.
+	// Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key may have been
+	// deleted, `session` in the ErrorInfo metadata is a session token that covers the delete, as base64url.
 	Get(context.Context, *KeyValueServiceGetRequest) (*KeyValueServiceGetResponse, error)
 	// Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all.
 	GetMany(context.Context, *KeyValueServiceGetManyRequest) (*KeyValueServiceGetManyResponse, error)
@@ -234,6 +253,12 @@ type KeyValueServiceServer interface {
 	// Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
 	// Delete is unconditional.
 	Delete(context.Context, *KeyValueServiceDeleteRequest) (*KeyValueServiceDeleteResponse, error)
+	// Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
+	// loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
+	// voters. It never shortens a TTL, and a key without a TTL keeps none.
+	//
+	// INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+	Touch(context.Context, *KeyValueServiceTouchRequest) (*KeyValueServiceTouchResponse, error)
 	// Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
 	// regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. Each page
 	// is a snapshot, so an atomic batch cannot change it halfway.
@@ -293,6 +318,9 @@ func (UnimplementedKeyValueServiceServer) Put(context.Context, *KeyValueServiceP
 }
 func (UnimplementedKeyValueServiceServer) Delete(context.Context, *KeyValueServiceDeleteRequest) (*KeyValueServiceDeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedKeyValueServiceServer) Touch(context.Context, *KeyValueServiceTouchRequest) (*KeyValueServiceTouchResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Touch not implemented")
 }
 func (UnimplementedKeyValueServiceServer) List(context.Context, *KeyValueServiceListRequest) (*KeyValueServiceListResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method List not implemented")
@@ -402,6 +430,24 @@ func _KeyValueService_Delete_Handler(srv interface{}, ctx context.Context, dec f
 	return interceptor(ctx, in, info, handler)
 }
 
+func _KeyValueService_Touch_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(KeyValueServiceTouchRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(KeyValueServiceServer).Touch(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: KeyValueService_Touch_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(KeyValueServiceServer).Touch(ctx, req.(*KeyValueServiceTouchRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 func _KeyValueService_List_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
 	in := new(KeyValueServiceListRequest)
 	if err := dec(in); err != nil {
@@ -496,6 +542,10 @@ var KeyValueService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Delete",
 			Handler:    _KeyValueService_Delete_Handler,
+		},
+		{
+			MethodName: "Touch",
+			Handler:    _KeyValueService_Touch_Handler,
 		},
 		{
 			MethodName: "List",

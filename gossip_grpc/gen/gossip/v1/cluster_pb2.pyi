@@ -467,8 +467,8 @@ class GossipCounters(_message.Message):
     purged: _builtins.int
     """Tombstones purged after their retention."""
     receipts_evicted: _builtins.int
-    """Deduplication receipts that were evicted early, because there were more than 100,000. A retry of such an increment
-    counts twice.
+    """Request IDs of finished calls that had no room while a member was unreachable. An increment counts twice if that
+    member has applied it too.
     """
     records_sent: _builtins.int
     """Records broadcast to neighbours, counting every copy."""
@@ -1087,7 +1087,9 @@ class DataUsage(_message.Message):
     RECORDS_FIELD_NUMBER: _builtins.int
     MEMORY_BYTES_FIELD_NUMBER: _builtins.int
     data_type: _builtins.str
-    """One of `keys`, `counters`, `windows`, `sets`, `events`, `services`, `receipts` and `members`. More may follow."""
+    """One of `keys`, `counters`, `windows`, `sets`, `events`, `services`, `locks`, `receipts` and `members`. More may
+    follow.
+    """
     records: _builtins.int
     """Records, including tombstones and superseded records."""
     memory_bytes: _builtins.int

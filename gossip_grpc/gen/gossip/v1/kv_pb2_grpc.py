@@ -34,7 +34,8 @@ class KeyValueServiceStub:
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value.
+    other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+    concurrent Put or Delete, and keeps its other keys.
     """
 
     def __init__(self, channel):
@@ -62,6 +63,11 @@ class KeyValueServiceStub:
                 '/gossip.v1.KeyValueService/Delete',
                 request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteResponse.FromString,
+                _registered_method=True)
+        self.Touch = channel.unary_unary(
+                '/gossip.v1.KeyValueService/Touch',
+                request_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceTouchRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceTouchResponse.FromString,
                 _registered_method=True)
         self.List = channel.unary_unary(
                 '/gossip.v1.KeyValueService/List',
@@ -99,12 +105,13 @@ class KeyValueServiceServicer:
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value.
+    other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+    concurrent Put or Delete, and keeps its other keys.
     """
 
     def Get(self, request, context):
-        """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
-        in the ErrorInfo metadata is the delete's session token, as base64url.
+        """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key may have been
+        deleted, `session` in the ErrorInfo metadata is a session token that covers the delete, as base64url.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -130,6 +137,17 @@ class KeyValueServiceServicer:
     def Delete(self, request, context):
         """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
         Delete is unconditional.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Touch(self, request, context):
+        """Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
+        loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
+        voters. It never shortens a TTL, and a key without a TTL keeps none.
+
+        INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -221,6 +239,11 @@ def add_KeyValueServiceServicer_to_server(servicer, server):
                     request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteResponse.SerializeToString,
             ),
+            'Touch': grpc.unary_unary_rpc_method_handler(
+                    servicer.Touch,
+                    request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceTouchRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceTouchResponse.SerializeToString,
+            ),
             'List': grpc.unary_unary_rpc_method_handler(
                     servicer.List,
                     request_deserializer=gossip_dot_v1_dot_kv__pb2.KeyValueServiceListRequest.FromString,
@@ -263,7 +286,8 @@ class KeyValueService:
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value.
+    other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+    concurrent Put or Delete, and keeps its other keys.
     """
 
     @staticmethod
@@ -364,6 +388,33 @@ class KeyValueService:
             '/gossip.v1.KeyValueService/Delete',
             gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteRequest.SerializeToString,
             gossip_dot_v1_dot_kv__pb2.KeyValueServiceDeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Touch(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.KeyValueService/Touch',
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceTouchRequest.SerializeToString,
+            gossip_dot_v1_dot_kv__pb2.KeyValueServiceTouchResponse.FromString,
             options,
             channel_credentials,
             insecure,

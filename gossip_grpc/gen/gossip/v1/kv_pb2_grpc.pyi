@@ -35,7 +35,8 @@ class KeyValueServiceStub:
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value.
+    other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+    concurrent Put or Delete, and keeps its other keys.
     """
 
     @_typing.overload
@@ -43,8 +44,8 @@ class KeyValueServiceStub:
     @_typing.overload
     def __new__(cls, channel: _aio.Channel) -> KeyValueServiceAsyncStub: ...
     Get: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetRequest, _kv_pb2.KeyValueServiceGetResponse]
-    """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
-    in the ErrorInfo metadata is the delete's session token, as base64url.
+    """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key may have been
+    deleted, `session` in the ErrorInfo metadata is a session token that covers the delete, as base64url.
     """
     GetMany: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetManyRequest, _kv_pb2.KeyValueServiceGetManyResponse]
     """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
@@ -57,6 +58,13 @@ class KeyValueServiceStub:
     Delete: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteRequest, _kv_pb2.KeyValueServiceDeleteResponse]
     """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
     Delete is unconditional.
+    """
+    Touch: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceTouchRequest, _kv_pb2.KeyValueServiceTouchResponse]
+    """Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
+    loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
+    voters. It never shortens a TTL, and a key without a TTL keeps none.
+
+    INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
     """
     List: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceListRequest, _kv_pb2.KeyValueServiceListResponse]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
@@ -112,13 +120,14 @@ class KeyValueServiceAsyncStub(KeyValueServiceStub):
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value.
+    other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+    concurrent Put or Delete, and keeps its other keys.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
     Get: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetRequest, _kv_pb2.KeyValueServiceGetResponse]  # type: ignore[assignment]
-    """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
-    in the ErrorInfo metadata is the delete's session token, as base64url.
+    """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key may have been
+    deleted, `session` in the ErrorInfo metadata is a session token that covers the delete, as base64url.
     """
     GetMany: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceGetManyRequest, _kv_pb2.KeyValueServiceGetManyResponse]  # type: ignore[assignment]
     """Reads up to 100 keys at one instant, so that it sees an atomic batch whole or not at all."""
@@ -131,6 +140,13 @@ class KeyValueServiceAsyncStub(KeyValueServiceStub):
     Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteRequest, _kv_pb2.KeyValueServiceDeleteResponse]  # type: ignore[assignment]
     """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
     Delete is unconditional.
+    """
+    Touch: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceTouchRequest, _kv_pb2.KeyValueServiceTouchResponse]  # type: ignore[assignment]
+    """Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
+    loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
+    voters. It never shortens a TTL, and a key without a TTL keeps none.
+
+    INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
     """
     List: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceListRequest, _kv_pb2.KeyValueServiceListResponse]  # type: ignore[assignment]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
@@ -185,7 +201,8 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
 
     A batch of up to 100 keys and 256 KiB of values is atomic: it becomes visible as a whole at every node. Its writes
     have the same clock. If one of its keys is overwritten before the batch has reached a node, that node may show the
-    other keys before or after the newer value.
+    other keys before or after the newer value. A conditional write that names a key's version loses that key to a
+    concurrent Put or Delete, and keeps its other keys.
     """
 
     @_abc_1.abstractmethod
@@ -194,8 +211,8 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.KeyValueServiceGetRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.KeyValueServiceGetResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceGetResponse]]:
-        """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key was deleted, `session`
-        in the ErrorInfo metadata is the delete's session token, as base64url.
+        """Reads one key. NOT_FOUND (reason KEY_NOT_FOUND) if the node has no value for it. If the key may have been
+        deleted, `session` in the ErrorInfo metadata is a session token that covers the delete, as base64url.
         """
 
     @_abc_1.abstractmethod
@@ -226,6 +243,19 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_kv_pb2.KeyValueServiceDeleteResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceDeleteResponse]]:
         """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
         Delete is unconditional.
+        """
+
+    @_abc_1.abstractmethod
+    def Touch(
+        self,
+        request: _kv_pb2.KeyValueServiceTouchRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_kv_pb2.KeyValueServiceTouchResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceTouchResponse]]:
+        """Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
+        loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
+        voters. It never shortens a TTL, and a key without a TTL keeps none.
+
+        INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
         """
 
     @_abc_1.abstractmethod

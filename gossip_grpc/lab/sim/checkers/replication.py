@@ -14,6 +14,7 @@ from gossip_grpc.core.model.archive import ARCHIVE_PREFIX
 from gossip_grpc.core.model.records import (
     SYSTEM_KINDS,
     USER_KINDS,
+    Deletion,
     Dot,
     Kind,
     Record,
@@ -84,7 +85,7 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
             ):
                 continue
             known = written.get(record.dot)
-            if known is None and any(_is_rewrite(record, one) for one in written.values()):
+            if known is None and any(_is_rewrite(record, one) or _confirms(record, one) for one in written.values()):
                 continue
             is_released = known is not None and record.is_released and lifetime_of(known) > 0
             if (
@@ -96,6 +97,12 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
                     f"{host.name} holds {format_record(record)} as "
                     f"{record.dot}; what was written is {format_record(known)}"
                 )
+
+
+def _confirms(record: Record, delete: Record) -> bool:
+    """Whether a record is the delete of a counter's share, as the share's node has written it again."""
+    is_same = type(delete.content) is Deletion and (record.slot, record.content) == (delete.slot, delete.content)
+    return is_same and record.origin.node_id == record.slot[1].node_id
 
 
 def _is_rewrite(record: Record, first: Record) -> bool:

@@ -60,6 +60,18 @@ def find_ghosts(host: SimulatedHost, deletions: Iterable[Deletion], reaped_write
             yield f"{host.name} shows {format_record(held)} of {held.dot} and covers its deletion {tombstone.dot}"
 
 
+def check_touches(_world: World, truth: GroundTruth) -> Iterator[str]:
+    """No node shows a touch of a value that a deleter had seen."""
+    for write in truth.writes:
+        if write.verb != "delete" or not write.records or (Kind.REGISTER, write.args[0]) in truth.rotten:
+            continue
+        for host in truth.hosts:
+            shown = host.store.registers.get(write.args[0])
+            version = None if shown is None or shown.lineage is None else shown.lineage.version
+            if version in write.seen_dots and truth.covers(host, write.records[0]):
+                yield f"{host.name} shows {format_record(shown)}, a touch of {version}, despite {write.dots[0]}"
+
+
 def check_leases(_world: World, truth: GroundTruth) -> Iterator[str]:
     """A value with a TTL or bound to a node is visible exactly until it expires or its node is gone."""
     for host in truth.hosts:
@@ -119,7 +131,7 @@ def check_owners(_world: World, truth: GroundTruth) -> Iterator[str]:
     """
     by_key: dict[str, list[ClientWrite]] = defaultdict(list)
     for write in truth.writes:
-        if write.verb in ("put", "delete") and write.records:
+        if write.verb in ("put", "delete", "touch", "end-touches") and write.records:
             by_key[write.args[0]].append(write)
     for key, writes in by_key.items():
         if len({write.node for write in writes}) > 1 or (Kind.REGISTER, key) in truth.rotten:

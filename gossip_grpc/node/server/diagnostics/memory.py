@@ -9,13 +9,12 @@ from collections.abc import Callable
 
 from gossip_grpc.common.platforms.process_data import resident_bytes
 from gossip_grpc.node.peers.driver import Driver
-from gossip_grpc.node.storage.writer import Storage
+from gossip_grpc.node.storage.writer import BYTES_PER_PENDING_CHANGE, Storage
 from gossip_grpc.node.watch.quota import Watchers
 
 _BYTES_PER_ORIGIN = 300
 _BYTES_PER_MEMBER = 1_100
 _BYTES_PER_WATCHER = 30_000
-_BYTES_PER_PENDING_CHANGE = 250
 _MAX_SQLITE_CACHE_BYTES = 2_000 << 10
 
 
@@ -42,7 +41,7 @@ class MemoryAccount:
         engine, storage, watchers = self._driver.engine, self._storage, self._watchers
         store, disk = engine.store, 0
         if storage is not None:
-            disk = storage.pending * _BYTES_PER_PENDING_CHANGE + min(storage.file_bytes, _MAX_SQLITE_CACHE_BYTES)
+            disk = storage.pending * BYTES_PER_PENDING_CHANGE + min(storage.file_bytes, _MAX_SQLITE_CACHE_BYTES)
         logs = sum(log.size + log.responses.size for log in watchers.logs)
         return {
             "baseline": self._baseline,

@@ -8,7 +8,8 @@ from collections.abc import Iterator
 from gossip_grpc.core.conditions.decider import join_names
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW, NEARLY_FULL_RATIO
+from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
+from gossip_grpc.node.server.diagnostics.capacity import list_capacity_problems
 from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems
 from gossip_grpc.node.server.diagnostics.health import health_of
 from gossip_grpc.node.server.diagnostics.majority import describe_lost_majority
@@ -65,9 +66,7 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
     last = engine.view.scheduler.last_success
     if alive > 1 and last is not None and now - last[0] > MAX_ROUND_AGE:
         yield f"This node has completed no anti-entropy round for {now - last[0]:.0f} s."
-    for name, used in (("max_records", engine.store.weight), ("max_data_bytes", engine.store.usage.memory_bytes)):
-        if (share := used / getattr(node.limits, name)) > NEARLY_FULL_RATIO:
-            yield f"{share:.0%} of {name} are in use. At the limit this node rejects new keys."
+    yield from list_capacity_problems(engine)
 
 
 def _unconfirmed_problems(node: RunningNode) -> Iterator[str]:

@@ -16,7 +16,7 @@ from pathlib import Path
 
 from gossip_grpc.common import paths
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Kind, Record, value_of
+from gossip_grpc.core.model.records import Kind, Record, value_of, version_rank
 from gossip_grpc.gen.gossip.v1 import history_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Author, Version
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadRequest, PeerHistoryServiceReadResponse
@@ -24,7 +24,7 @@ from gossip_grpc.node.server.history.versions import (
     encode_version,
     has_expired,
     is_displaced,
-    rank_of,
+    rank_of_record,
     state_after,
     trim_page,
 )
@@ -119,6 +119,8 @@ class HistoryRecorder:
         record, journal = new or old, self._node.journal
         if journal is None or record is None or not self._is_kept(record.slot):
             return
+        if old and new and new.is_touch and new.dot != old.dot and version_rank(old) == version_rank(new):
+            return  # a touch makes no version
         now = time.time()
         if old is not None and not old.is_released:
             unix_time = self._store.unix_time
@@ -127,18 +129,23 @@ class HistoryRecorder:
             version = encode_version(old, state, successor).SerializeToString()
             value = None if (content := value_of(old)) is None else encode_value(content).SerializeToString()
             displaced = is_displaced(old, new, self._node.engine)
-            journal.append(Row(old.slot, _rank(old), now, displaced, None, version, value))
-        if new is not None and new.origin == self._store.origin and (author := self._encode_author()):
-            journal.append(Row(new.slot, _rank(new), now, author=author))
+            journal.append(Row(old.slot, rank_of_record(old), now, displaced, None, version, value))
+        if (
+            new is not None
+            and new.origin == self._store.origin
+            and not new.is_touch
+            and (author := self._encode_author())
+        ):
+            journal.append(Row(new.slot, rank_of_record(new), now, author=author))
         elif old is None and record.content is None and record.clock > journal.start * 1e6:
-            journal.append(Row(record.slot, _rank(record), now))  # so that an undo can report the missing value
+            journal.append(Row(record.slot, rank_of_record(record), now))  # so that an undo can report the lack
 
     def record_author(self, records: Iterable[Record], author: Author) -> None:
         """Name the author of conditional writes, which enter the store only later, if at all."""
         if (journal := self._node.journal) is not None and (encoded := author.SerializeToString()):
             for record in records:
                 if self._is_kept(record.slot):
-                    journal.append(Row(record.slot, _rank(record), time.time(), author=encoded))
+                    journal.append(Row(record.slot, rank_of_record(record), time.time(), author=encoded))
 
     def _is_kept(self, key: str) -> bool:
         return key.startswith(self._prefixes) and not key.startswith(RESERVED_PREFIX)
@@ -187,7 +194,9 @@ class HistoryRecorder:
         """Read the versions of a key, or the displaced writes of a prefix."""
         # Read before the journal, so that a version which ends in between is in one of the two.
         current = None if selection.only_displaced else self._store.get(Kind.REGISTER, selection.key)
-        page = await self._read_journal(selection._replace(live_rank=b"" if current is None else _rank(current)))
+        page = await self._read_journal(
+            selection._replace(live_rank=b"" if current is None else rank_of_record(current))
+        )
         authors = {} if current is None else {_position(current): page.live_author}
         return self._join_versions(selection, page, [current], authors), page
 
@@ -269,11 +278,7 @@ def _is_purge(version: Version, since: float) -> bool:
 
 
 def _position(record: Record) -> tuple[str, bytes]:
-    return record.slot, _rank(record)
-
-
-def _rank(record: Record) -> bytes:
-    return rank_of(record.clock, *record.origin, record.sequence)
+    return record.slot, rank_of_record(record)
 
 
 def _decode_row(row: Row) -> Version:

@@ -6,7 +6,8 @@ import struct
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.model.records import Lease, Record, value_of
+from gossip_grpc.core.model.limits import UINT64_MAX
+from gossip_grpc.core.model.records import FINAL_RENEWAL, Lease, Record, value_of
 from gossip_grpc.core.replica.compatibility import list_earlier_generations
 from gossip_grpc.gen.gossip.v1 import history_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Version, VersionState
@@ -23,10 +24,21 @@ def rank_of(clock: int, node_id: str, generation: int, sequence: int) -> bytes:
     return ascending.translate(_INVERTED_BYTES)
 
 
+def rank_of_record(record: Record) -> bytes:
+    """Like `rank_of`. A touch has the rank of its version, and a conditional write sorts just before its root."""
+    if (lineage := record.lineage) is None:
+        return rank_of(record.clock, *record.origin, record.sequence)
+    origin, sequence = lineage.version or record.dot
+    own = rank_of(record.clock, *origin, UINT64_MAX if lineage.renewal == FINAL_RENEWAL else sequence)
+    if (lineage.root_clock, lineage.root_origin) == (record.clock, origin):
+        return own
+    return rank_of(lineage.root_clock, *lineage.root_origin, UINT64_MAX) + own
+
+
 def position_of(version: Version) -> tuple[str, bytes]:
     """Return the sort key of a version: by key, and then newest first."""
     dot = version.dot
-    return version.key, rank_of(version.clock, dot.origin.node_id, dot.origin.generation, dot.sequence)
+    return version.key, version.rank or rank_of(version.clock, dot.origin.node_id, dot.origin.generation, dot.sequence)
 
 
 def trim_page(page: PeerHistoryServiceReadResponse, limit: int) -> None:
@@ -47,6 +59,8 @@ def encode_version(record: Record, state: VersionState.ValueType, replaced_by: R
         if write is not None:
             dot.origin.node_id, dot.origin.generation = write.origin
             dot.sequence = write.sequence
+    if record.lineage is not None:
+        version.rank = rank_of_record(record)
     if (lease := record.lease) is not None:
         version.node_bound = lease.node_bound
         if lease.expires_at:
@@ -78,6 +92,8 @@ def is_displaced(old: Record, new: Record | None, engine: Engine) -> bool:
     """
     node_id, unix_time = engine.store.origin.node_id, engine.store.unix_time
     if old.origin.node_id != node_id or state_after(old, new, unix_time) == history_pb2.VERSION_STATE_EXPIRED:
+        return False
+    if old.is_touch:  # it is meant to lose
         return False
     if new is None:
         return True

@@ -373,7 +373,8 @@ def _limit_uses(node: RunningNode) -> list[cluster_pb2.LimitUse]:
         "max_tags_bytes": Tags.size(own.tags) if own is not None else 0,
     }
     names = [*used, *(name for name in limits.__slots__ if name not in used)]
-    return [cluster_pb2.LimitUse(name=name, used=used.get(name), limit=getattr(limits, name)) for name in names]
+    allowed = {name: getattr(limits, name) for name in names} | {"max_data_bytes": engine.writes.capacity.data_limit}
+    return [cluster_pb2.LimitUse(name=name, used=used.get(name), limit=limit) for name, limit in allowed.items()]
 
 
 class _MemberFilter:

@@ -95,7 +95,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         await node.sessions.wait_for_session(request, context)
         store, now = node.engine.store, node.driver.now()
         entries = encode_entries([record for key in keys if (record := store.registers.read(key, now)) is not None])
-        session = common.encode_read_session(find_last_writes(store, keys))
+        session = common.encode_keys_session(store, find_last_writes(store, keys), len(set(keys)))
         return kv_pb2.KeyValueServiceGetManyResponse(entries=entries, session=session)
 
     async def _read_at_deciding_member(
@@ -109,15 +109,15 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         """Return the visible record of a key.
 
         Raises:
-            NotFoundError: there is none. For a deleted key, the metadata has the session token of the deletion.
+            NotFoundError: there is none. If the key may have been deleted, the metadata has a token for that.
         """
         store = self._node.engine.store
         record = store.registers.read(key, now)
         if record is None or key.startswith(RESERVED_PREFIX):  # a stored key of a client is valid
             self._check_client_key(key)
         if record is None:
-            deleted = store.get(Kind.REGISTER, key)
-            metadata = {} if deleted is None else {"session": common.encode_token(deleted)}
+            session = common.encode_keys_session(store, find_last_writes(store, [key]), 1)
+            metadata = {} if session is None else {"session": common.format_token(session)}
             raise NotFoundError(f"there is no value for {key!r} at this node", metadata=metadata)
         return record
 
@@ -151,13 +151,35 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             (found,), dots = self._delete_keys([request.key], now)
             if stored is not None and stored.dot in dots:
                 earlier = stored
-            return kv_pb2.KeyValueServiceDeleteResponse(found=found), dots
+            response = kv_pb2.KeyValueServiceDeleteResponse(found=found)
+            if not dots:
+                common.add_purged_writes(response.session, self._node.engine.store)
+            return response, dots
 
         response = await self._node.write(request, context, delete)
         if earlier is not None:
             # Mirrors hide the puts below this clock, even those that win over the tombstone.
             response.session.clock = earlier.clock
         return response
+
+    async def Touch(
+        self, request: kv_pb2.KeyValueServiceTouchRequest, context: Any
+    ) -> kv_pb2.KeyValueServiceTouchResponse:
+        def touch(now: float) -> tuple[kv_pb2.KeyValueServiceTouchResponse, list[Dot]]:
+            engine, key, response = self._node.engine, request.key, kv_pb2.KeyValueServiceTouchResponse()
+            self._check_client_key(key)
+            if not (ttl := decode_ttl(request)):
+                raise LocalError("ttl is not set; give the time for which the key must live", field="ttl")
+            if (record := engine.writes.touch(key, ttl, now)) is None:
+                if not (last_writes := find_last_writes(engine.store, [key])):
+                    common.add_purged_writes(response.session, engine.store)
+                return response, [write.dot for write in last_writes]
+            response.found = True
+            if type(lease := record.content) is Lease:
+                response.expire_time.CopyFrom(encode_timestamp(lease.expires_at))
+            return response, [record.dot]
+
+        return await self._node.write(request, context, touch)
 
     async def DeleteMany(
         self, request: kv_pb2.KeyValueServiceDeleteManyRequest, context: Any
@@ -176,7 +198,10 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
                     ends[dot.origin] = dot
                 else:
                     above_gaps.append(dot)
-            return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), list(ends.values())
+            response = kv_pb2.KeyValueServiceDeleteManyResponse(found=found)
+            if len(dots) < len(set(keys)):
+                common.add_purged_writes(response.session, store)
+            return response, list(ends.values())
 
         ends: dict[Origin, Dot] = {}
         above_gaps: list[Dot] = []
@@ -398,6 +423,8 @@ class SetServicer(set_pb2_grpc.SetServiceServicer):
             earlier = self._find_removals(request.key, [element for element in elements if element not in held])
             records = engine.writes.set_remove(request.key, elements, now)
             response, dots = _with_dots(set_pb2.SetServiceRemoveResponse(removed=removed), records)
+            if len(held) + len(earlier) < len(elements):
+                common.add_purged_writes(response.session, store)
             return response, earlier[: MAX_ENTRIES - len(dots)] + dots
 
         return await write_removal(self._node, request, context, remove)

@@ -1,0 +1,75 @@
+"""Gives touches and conditional writes the rank of the write that they build on, so that they undo no other write.
+
+A *derived* write is a touch, or a conditional put or delete of a key whose version it names. Every other write is
+*fresh*. A derived write carries the timestamp of its fresh ancestor, its *root*, and the writes of a key rank by:
+
+| write       | 1. root                            | 2. version          | 3. renewal      |
+| ----------- | ---------------------------------- | ------------------- | --------------- |
+| fresh       | its own timestamp                  | its own timestamp   | 0               |
+| conditional | its parent's, at most an hour old  | its own timestamp   | 0               |
+| touch       | its parent's                       | its parent's        | its expiry time |
+
+> A derived write never changes which fresh write wins, and a touch never changes which value wins.
+
+Without the hour, a put from a site that was offline for a week would erase a week of conditional writes. A touch keeps
+its parent's clock, and carries the value, so that a node where the key has expired meanwhile can show it again.
+
+**Purged deletes.** A touch may arrive after the delete that beats it was purged. Its node then covers the touched
+version, but holds neither that nor a successor. Such a touch is an *orphan*: it is not shown, and the node writes a
+tombstone that outranks all touches of that version and nothing else. A version that has merely expired would look the
+same, so expired keys are kept while a member is away, for as long as they have room (cleanup/eviction.py).
+
+**The last release** drops the root of a record that it stores or relays. That copy ranks at its own clock, and so above
+its successors. So conditional writes get no root while a member runs that release. A node that sees the last such
+member go writes `ROOTS_SINCE_KEY`, and no later root is older than that write. A touch that loses its root still loses
+to every later put and delete, because of its clock.
+"""
+
+from __future__ import annotations
+
+from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
+from gossip_grpc.core.model.records import FINAL_RENEWAL, Kind, Lineage, Record
+from gossip_grpc.core.replica.store import Store
+
+MAX_ROOT_AGE = 3_600 * TICKS_PER_SECOND
+"""A conditional write yields to the unseen plain writes that are up to this many ticks older than itself."""
+
+ROOTS_SINCE_KEY = f"{RESERVED_PREFIX}roots/since"
+"""Its clock is a time since which no member has run the last release."""
+
+
+def derive_touch(parent: Record, expires_at: int) -> Lineage:
+    """Return the lineage of a touch that extends a record until a time, in Unix milliseconds."""
+    root_clock, root_origin, version, _ = parent.lineage or Lineage(parent.clock, parent.origin)
+    return Lineage(root_clock, root_origin, version or parent.dot, expires_at)
+
+
+def derive_conditional(store: Store, key: str, clock: int, now: float) -> Lineage | None:
+    """Return the lineage of a conditional write that names a key's current version; None if the write is fresh."""
+    parent = store.registers.read(key, now)
+    if parent is None or store.marks.has_seen_outdated:
+        return None
+    if (lease := parent.lease) is not None and lease.node_bound:
+        return None  # its node writes it again after a restart, with a timestamp above its root
+    root_clock, root_origin, _, _ = parent.lineage or Lineage(parent.clock, parent.origin)
+    since = store.get(Kind.REGISTER, ROOTS_SINCE_KEY)
+    return Lineage(max(root_clock, clock - MAX_ROOT_AGE, 0 if since is None else since.clock + 1), root_origin)
+
+
+def end_orphans(store: Store, now: float) -> list[Record]:
+    """Write a tombstone for each version whose touch has arrived after its delete was purged."""
+    ends = []
+    while store.orphans:
+        key, (clock, lineage) = store.orphans.popitem()
+        lineage = lineage._replace(renewal=FINAL_RENEWAL)
+        ends.append(store.write(Kind.REGISTER, key, None, now, clock=clock, lineage=lineage))
+    return ends
+
+
+def mark_upgrade(store: Store, now: float) -> list[Record]:
+    """Write `ROOTS_SINCE_KEY` if the last member of the last release has just been upgraded or removed."""
+    if not store.marks.has_seen_outdated or store.marks.outdated:
+        return []
+    store.marks.has_seen_outdated = False
+    return [store.write(Kind.REGISTER, ROOTS_SINCE_KEY, "", now)]

@@ -1,0 +1,97 @@
+"""A store rejects growth at its limits and when its process is short of memory, but keeps the cluster working."""
+
+import pytest
+
+from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
+from gossip_grpc.core.model.limits import LOCK_PREFIX, Limits
+from gossip_grpc.core.replica.capacity import BYTE_RESERVES, ProcessMemory
+from gossip_grpc.core.replica.usage import DataType
+from gossip_grpc.errors import LimitError
+from tests.core.test_eviction import MIB, fill
+from tests.core.test_short_lived import run_until, start
+from tests.support.samples import B, C, lease, member
+
+RESERVED_WRITES = {
+    DataType.SERVICES: lambda writes, name: writes.put(f"\0web/{name}", b"", 0.0, node_bound=True),
+    DataType.LOCKS: lambda writes, name: writes.put(LOCK_PREFIX + name, b"", 0.0, ttl=9_000),
+    DataType.EVENTS: lambda writes, name: writes.publish("topic", "", name, 0.0),
+    DataType.RECEIPTS: lambda writes, name: writes.add("counter", 1, 0.0, request_id=name),
+}
+
+
+@pytest.mark.parametrize("data_type", RESERVED_WRITES)
+def test_a_reserve_is_bounded_in_bytes(data_type):
+    engine = start(limits=Limits(max_data_bytes=MIB))
+    engine.writes.add("counter", 1, 0.0)
+    fill(engine)
+    with pytest.raises(LimitError, match="max_data_bytes"):  # noqa: PT012  any write may be the last
+        for number in range(1_000):
+            RESERVED_WRITES[data_type](engine.writes, str(number).zfill(100))
+    assert engine.store.usage.bytes_of_type(data_type) == pytest.approx(BYTE_RESERVES[data_type] * MIB, rel=0.06)
+
+
+def test_a_full_store_renews_and_deletes_but_adds_no_ttl():
+    engine = start(limits=Limits(max_data_bytes=MIB))
+    engine.store.merge([lease("\0web/1", "v", B, node_bound=True)], 0.0)
+    engine.writes.put("session", "v", 0.0, ttl=1_000)
+    engine.writes.set_add("set", ["element"], 0.0)
+    keys = fill(engine)
+    engine.writes.put("session", "w", 0.0, ttl=1_000)
+    engine.writes.put("\0web/1", "v", 0.0, node_bound=True)
+    engine.writes.set_remove("set", ["element"], 0.0)
+    engine.writes.put(FENCE_PREFIX + "x" * 200_000, "", 0.0)
+    with pytest.raises(LimitError):
+        engine.writes.put(keys[0], "v", 0.0, ttl=1_000)
+    assert engine.writes.apply_batch((), keys, 0.0)
+
+
+def test_the_limit_of_the_smallest_running_member_applies():
+    engine = start(limits=Limits(max_data_bytes=9 * MIB))
+    store, capacity = engine.store, engine.writes.capacity
+    store.merge([member(B, version=f"1+mem{MIB}"), member(C, version=f"1+mem{MIB}")], 0.0)
+    limits = []
+    for change in (
+        lambda: None,
+        lambda: store.leases.set_down("b", 0.0, down=True),
+        lambda: store.merge([member(C, 2, incarnation=2, version=f"1+mem{20 * MIB}")], 0.0),
+    ):
+        change()
+        capacity.update()
+        limits.append((capacity.max_bytes, capacity.limiting_member))
+    assert limits == [(MIB, "b"), (MIB, "c"), (9 * MIB, "")]
+
+
+def test_a_process_near_its_limit_stops_growing_whatever_the_estimate_says_and_reuses_freed_memory():
+    engine = start()
+    peak = 0
+
+    def read_memory():  # a key takes thrice its estimate, and the allocator returns nothing
+        nonlocal peak
+        peak = max(peak, 1_100 * engine.store.live_count + 720 * engine.store.tombstone_count)
+        return ProcessMemory(5 * MIB + peak, 10 * MIB)
+
+    engine.writes.capacity.watch_process(read_memory)
+    keys = fill(engine)
+    assert 0.84 < read_memory().used / (10 * MIB) < 0.87
+    with pytest.raises(LimitError, match=r"its process uses \d of the 10 MiB"):
+        engine.writes.put("one more", "v" * 1_000, 0.0)
+    for key in keys:
+        engine.writes.delete(key, 0.0)
+        if engine.store.tombstone_count % 100 == 0:
+            run_until(engine, engine.store.now + 1.0)
+    run_until(engine, engine.store.now + 60.0)
+    assert len(fill(engine, engine.store.now, "n")) > 0.95 * len(keys)
+    peak = 5 * MIB
+    engine.writes.apply_batch((), list(engine.store.registers.keys.after()), engine.store.now)
+    run_until(engine, engine.store.now + 60.0)
+    assert len(fill(engine, engine.store.now, "m")) == pytest.approx(len(keys) / 2, rel=0.05)
+
+
+def test_a_process_at_its_limit_resets_no_counter():
+    engine = start()
+    engine.writes.add("counter", 1, 0.0)
+    engine.writes.capacity.watch_process(lambda: ProcessMemory(96, 100))
+    with pytest.raises(LimitError):
+        engine.writes.reset("counter", 0.0)
+    engine.writes.capacity.watch_process(lambda: ProcessMemory(90, 100))
+    assert engine.writes.reset("counter", 0.0)
