@@ -39,7 +39,6 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
-from gossip_grpc.core.replica.compatibility import list_outdated_members
 from gossip_grpc.errors import LimitError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import fences, instances, maintenance, merge
@@ -338,12 +337,7 @@ class Registrations:
         value = fences.extend_fence(store, key, fence, instances.read_stamps(other.record))
         self._witness_stamps([fence.deregistered, *fence.holders.values()])
         put = partial(writes.put, key_of_fence(key, store.origin.node_id), value, ttl=fences.FENCE_TTL, is_urgent=True)
-        written = self._driver.apply_write(put)
-        if store.leases.is_fenced(other.record) and list_outdated_members(store.members()):
-            if fence.deregistered:
-                return self._write_mark(key)
-            self._driver.apply_write(partial(writes.delete, key, is_urgent=True))
-        return written
+        return self._driver.apply_write(put)
 
     def _witness_stamps(self, stamps: Iterable[int]) -> None:
         """Keep the next write's clock from being below these stamps, so that a call that follows it has a later one."""

@@ -3,9 +3,7 @@
 import pytest
 
 from gossip_grpc.core.conditions.locks import MAX_LOCK_TTL
-from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.promise import Promise
-from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
 from tests.core.conditions.scenarios import (
@@ -14,7 +12,6 @@ from tests.core.conditions.scenarios import (
     act,
     creation,
     decide,
-    deciding_members,
     describe_advice,
     describe_problems,
     finish,
@@ -188,17 +185,3 @@ def test_both_sites_reject_a_prefix_that_both_claim_even_while_the_other_is_offl
         with pytest.raises(LocalError, match=f"that of {other}.* claim the keys under 'office/'"):
             decide(world, name, creation("office/a"))
         assert "conditional_prefixes of its own" in describe_problems(world, name)
-
-
-def test_a_voter_announces_its_prefixes_again_once_no_older_release_can_drop_them():
-    world = play(f"{DECLARED}; at 1s join n4", 3.0)
-    old, member = world.hosts["n4"], world.hosts["n4"].engine.lifecycle.member
-
-    def announce(version):
-        old.engine.lifecycle.announce_member(member._replace(version=version), world.now)
-        world.pump(old)
-        run(world, 2.0)
-        return member_of(old.store.get(Kind.MEMBER, "n2")).incarnation
-
-    assert announce("0.1") < announce(member.version) == announce(member.version)
-    assert len(deciding_members(world)) == 1

@@ -5,9 +5,8 @@ from __future__ import annotations
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.limits import MAX_TTL
 from gossip_grpc.core.model.records import Record
-from gossip_grpc.core.replica.compatibility import list_outdated_members
 from gossip_grpc.core.replica.store import Store
-from gossip_grpc.errors import LimitError, LocalError, NotFoundError, Reason
+from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Maintenance, StoredMaintenance
 from gossip_grpc.node.discovery import instances, maintenance
 from gossip_grpc.node.discovery.maintenance import MAX_ORDERS, Order
@@ -25,12 +24,6 @@ def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[M
         ProtocolError: the order could not take effect, or the node cannot write.
     """
     store = engine.store
-    if outdated := [name for name in list_outdated_members(store.members()) if name not in store.leases.down]:
-        raise LocalError(
-            f"{outdated[0]} runs a release without maintenance, and would keep listing the instances; upgrade all "
-            "nodes first",
-            reason=Reason.INCOMPATIBLE_PROTOCOL,
-        )
     if asked.node_id and asked.node_id not in store.members():
         raise NotFoundError(
             f"there is no member {asked.node_id[:80]!r}; `gossip-grpc members` lists them",
