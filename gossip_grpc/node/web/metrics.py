@@ -50,6 +50,9 @@ _LAG_BUCKETS = (0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0)
 MAX_LABELLED_SERIES = 50
 """Members or service instances that get their own series in one metric."""
 
+MAX_COUNTED_HOLDS = 5_000
+"""The holds that a scrape reads. With many more, it would stall a deciding member until that loses its role."""
+
 Sample = tuple[str, float]
 """A label value and the sample's value."""
 
@@ -267,7 +270,7 @@ class _NodeCollector:
         return has_tls or bool(config.access_file) or addresses.is_socket(config.client_listen)
 
     def _lock_metrics(self) -> Iterator[Metric]:
-        records = iter_hold_records(self._node.engine.store, self._node.driver.now())
+        records = islice(iter_hold_records(self._node.engine.store, self._node.driver.now()), MAX_COUNTED_HOLDS)
         holds = ((parse_hold_key(record.slot)[0], decode_hold(record)) for record in records)
         text = "The locks that a client holds, for the first ones by name. A secured node leaves `name` empty."
         held = GaugeMetricFamily("gossip_lock_held", text, labels=["name", "client"])

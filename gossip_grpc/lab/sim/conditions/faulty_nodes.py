@@ -31,9 +31,9 @@ class FaultGenerator(ScheduleBuilder):
 
     def pick_hold(self, node: str, durations: tuple[int, ...] = (200, 200, 1500, 5000)) -> str:
         """Return a client of a lock, which may share it, only try it, or give up."""
-        rng = self.rng
+        rng, duration = self.lock_rng, self.rng.choice(durations)
         words = rng.choice(["", "", "", "limit 2", "limit 3"]), rng.choice(["", "", "", "try", "cancel"])
-        return f"lock {node} {self.find_site_prefix(node)}leader {rng.choice(durations)}ms {' '.join(words)}".rstrip()
+        return f"lock {node} {self.find_site_prefix(node)}leader {duration}ms {' '.join(words)}".rstrip()
 
     def find_site_prefix(self, node: str) -> str:  # noqa: ARG002  only with several sites
         """Return the prefix of the keys that a node's site decides."""
@@ -325,7 +325,6 @@ class FaultGenerator(ScheduleBuilder):
         episodes += [self.add_lagging_voter, self.add_restart, self.add_data_loss, self.add_empty_voter]
         episodes += [*[self.add_growth] * 4, self.add_split_growth] * (self.count == 3)
         episodes += [self.add_shutdown, self.add_worker, self.add_flapping] * 2 + [self.add_flapping] * 2
-        episodes += [*[self.add_queue] * 6, self.add_slow_reader, self.add_slow_reader]
         return [
             *episodes,
             self.add_new_disk,
@@ -336,18 +335,26 @@ class FaultGenerator(ScheduleBuilder):
             self.add_stopped_voters,
         ]
 
+    def play_episode(self, add_episode: Callable[[], None]) -> None:
+        """Add an episode, and let the cluster recover from it."""
+        add_episode()
+        self.now += 1000
+        self.add("heal")
+        for node in self.nodes:
+            self.add(f"resume {node}")
+            self.add(f"restart {node}")
+        self.now += 9000
+
     def generate_text(self) -> list[str]:
         """Return the lines of the scenario."""
         rng, episodes = self.rng, self.list_episodes()
         self.now += 1000
         for add_episode in rng.sample(episodes, rng.choice([1, 1, 1, 2])):
-            add_episode()
-            self.now += 1000
-            self.add("heal")
-            for node in self.nodes:
-                self.add(f"resume {node}")
-                self.add(f"restart {node}")
-            self.now += 9000
+            self.play_episode(add_episode)
+        if self.lock_rng.random() < 0.4:
+            self.rng = self.lock_rng
+            self.play_episode(self.rng.choice([self.add_queue] * 3 + [self.add_slow_reader]))
+            self.rng = rng
         if self.count > 3 and rng.random() < 0.3:
             self.add_shrinking()
         self.add(f"update {rng.choice(self.nodes)} last required")
@@ -404,9 +411,7 @@ class SitesGenerator(FaultGenerator):
         if rng.random() < 0.6:
             self.add("down office shop", rng.randint(-5000, 1000))
         self.add_calls(10, -1000, 8000, everyone)
-        rng.choice(
-            [self.add_partition, self.add_stall, self.add_crash, self.add_restart, self.add_flapping, self.add_queue]
-        )()
+        rng.choice([self.add_partition, self.add_stall, self.add_crash, self.add_restart, self.add_flapping])()
         self.now += 4000
         for line in ("heal", "up office shop"):
             self.add(line)

@@ -17,6 +17,7 @@ class ScheduleBuilder:
 
     def __init__(self, rng: random.Random, count: int, disk_share: float) -> None:
         self.rng = rng
+        self.lock_rng = random.Random(str(rng.getstate()))  # so that a change for locks shifts no other choice
         self.count = self.highest = count
         self.nodes = [f"n{number}" for number in range(1, count + 1)]
         self.disks: dict[str, int] = {}
