@@ -15,6 +15,7 @@ from gossip_grpc.cli.base import (
     CommandGroup,
     DurationType,
     SharedOptions,
+    copies_option,
     durability_option,
     node_options,
     request_id_option,
@@ -226,6 +227,7 @@ def delete(
 
 @counter.command()
 @several.keys_or_prefix
+@copies_option
 @node_options()
 @click.pass_obj
 def compact(settings: SharedOptions, keys: tuple[str, ...], prefix: str | None, yes: bool) -> None:

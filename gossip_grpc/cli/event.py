@@ -7,7 +7,14 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from gossip_grpc.cli import show, watching
-from gossip_grpc.cli.base import CommandGroup, SharedOptions, node_options, request_id_option, session_option
+from gossip_grpc.cli.base import (
+    CommandGroup,
+    SharedOptions,
+    copies_option,
+    node_options,
+    request_id_option,
+    session_option,
+)
 from gossip_grpc.cli.handlers import handle_events
 from gossip_grpc.cli.kv import session_as_json
 from gossip_grpc.cli.long_running import long_running
@@ -36,6 +43,7 @@ event.add_command(handle_events)
 @click.option("--file", type=click.File("rb"), metavar="PATH", help="Publish the content of a file, as bytes.")
 @click.option("--ordering-key", default="", metavar="KEY", help="Passed on to subscribers.")
 @request_id_option
+@copies_option
 @node_options()
 @session_option()
 @click.pass_obj

@@ -10,7 +10,16 @@ from typing import TYPE_CHECKING, Any
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_NOT_FOUND, CommandGroup, SharedOptions, fail, node_options, session_option, warn
+from gossip_grpc.cli.base import (
+    EXIT_NOT_FOUND,
+    CommandGroup,
+    SharedOptions,
+    copies_option,
+    fail,
+    node_options,
+    session_option,
+    warn,
+)
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Maintenance
@@ -27,6 +36,7 @@ def maintenance() -> None:
 
 def _target_options(command: Callable[..., None]) -> Callable[..., None]:
     for decorate in (
+        copies_option,
         click.option("--node-id", default="", metavar="NAME", help="All instances of this node, instead of one."),
         click.option("--host", default="", metavar="IP", help="Where the instance listens.  [default: this machine]"),
         click.argument("port", type=click.IntRange(1, 65_535), required=False),
