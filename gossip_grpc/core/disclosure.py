@@ -1,7 +1,8 @@
 """The rule that a node reveals none of its writes to a peer before the write is on its disk.
 
-After a crash, a node resumes above the sequences that it may have used, and its first write covers the skipped ones. If
-one peer had received a skipped write, no digest would show that the others lack it.
+A node that keeps its origin after a crash (node/lifecycle.py), as every node of 0.12 does, resumes above the sequences
+that it may have used, and its first write covers the skipped ones. If one peer had received a skipped write, no digest
+would show that the others lack it.
 
 A node and the simulator both ask these functions what may leave, and do the waiting themselves.
 """

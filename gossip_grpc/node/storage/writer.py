@@ -12,9 +12,9 @@ are collected for `COMMIT_DELAY`.
 **Crash recovery.** A node must not forget writes that its peers have received, or it would reuse their sequences. So it
 sends its own writes to peers only once they are on disk (`wait_own_saved`). After a crash it restarts from an earlier
 state, but no peer has seen a newer one. Clients may have: a write that was acknowledged from memory has its sequence in
-the session token. So sequences are reserved on disk in advance, and after a crash the node resumes above the reserved
-range. No peer has seen the skipped sequences, and the first new write covers them. The Lamport clock resumes where the
-disk left it: a lost write competes with nothing, and skipping ahead would win conflicts unfairly.
+the session token. So sequences are reserved on disk in advance, and after a crash the node starts a new generation
+(core/node/lifecycle.py), or else resumes above the reserved range. The Lamport clock resumes where the disk left it: a
+lost write competes with nothing, and skipping ahead would win conflicts unfairly.
 
 The exception is a disk that fails or stalls. *Urgent* writes, about the node's liveness and its service instances, are
 then sent unsaved (peers/urgent.py). They also stay within the reserved range.
