@@ -16,7 +16,7 @@ from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWaitForCopiesReq
 from gossip_grpc.process.runtime.process import current_process
 
 SEQUENCE_BLOCK = 8192
-"""A node of 0.12 keeps its origin after a crash, and skips more sequences than this. A lost write thus ends a block."""
+"""A node that keeps its origin after a crash skips more sequences than this, so a lost write ends a block."""
 
 MAX_BLOCKS = 400
 """The most blocks whose last write a log keeps. Earlier writes remain in its version vector."""

@@ -90,12 +90,12 @@ type ClusterServiceClient interface {
 	// Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
 	// library therefore follows these rules, even if it keeps no session for reads:
 	//
-	// 1. Merge the `session` of every write's response into a token of its own, which only this call sends. No other
-	//    call's SESSION_LOST changes that token, and a successful wait does not clear it.
+	// 1. Merge the `session` of every write's response into a token of its own, which only this call sends. No call's
+	//    SESSION_LOST changes that token, and a successful wait does not clear it.
 	// 2. Also keep the highest sequence for each origin and each value of `sequence / 8192`, and send these in `dots`. A
-	//    node skips more sequences than that after a crash, so later writes cannot hide a lost one.
-	// 3. After SESSION_LOST from this call, keep the lost writes until the caller's next write, so that repeating the wait
-	//    fails again.
+	//    node that keeps its generation after a crash skips more sequences than that, so later writes cannot hide a lost
+	//    one.
+	// 3. After a write with an unknown outcome, fail every wait for that token.
 	// 4. A call without `session` concerns one node. Do not retry it at another address.
 	WaitForCopies(ctx context.Context, in *ClusterServiceWaitForCopiesRequest, opts ...grpc.CallOption) (*ClusterServiceWaitForCopiesResponse, error)
 	// Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
@@ -355,12 +355,12 @@ type ClusterServiceServer interface {
 	// Only `session` proves a caller's writes, because another node may respond than the one that accepted them. A client
 	// library therefore follows these rules, even if it keeps no session for reads:
 	//
-	// 1. Merge the `session` of every write's response into a token of its own, which only this call sends. No other
-	//    call's SESSION_LOST changes that token, and a successful wait does not clear it.
+	// 1. Merge the `session` of every write's response into a token of its own, which only this call sends. No call's
+	//    SESSION_LOST changes that token, and a successful wait does not clear it.
 	// 2. Also keep the highest sequence for each origin and each value of `sequence / 8192`, and send these in `dots`. A
-	//    node skips more sequences than that after a crash, so later writes cannot hide a lost one.
-	// 3. After SESSION_LOST from this call, keep the lost writes until the caller's next write, so that repeating the wait
-	//    fails again.
+	//    node that keeps its generation after a crash skips more sequences than that, so later writes cannot hide a lost
+	//    one.
+	// 3. After a write with an unknown outcome, fail every wait for that token.
 	// 4. A call without `session` concerns one node. Do not retry it at another address.
 	WaitForCopies(context.Context, *ClusterServiceWaitForCopiesRequest) (*ClusterServiceWaitForCopiesResponse, error)
 	// Streams a consistent snapshot of this node's state, as a file for `gossip-grpc restore`. The node keeps serving
