@@ -34,3 +34,10 @@ def test_another_member_has_the_write_when_the_command_ends():
         assert run(first, "kv put sale 1 --copies 1 --timeout 30s").exit_code == 0
         assert second.kv.get("sale").value == "1"
         assert run(first, "kv put never 1 --copies 0").exit_code == 2
+
+
+def test_a_load_waits_for_its_copies(tmp_path):
+    (file := tmp_path / "keys.json").write_text('{"sale": "1"}')
+    with blocking_cluster(2) as (first, _):
+        result = run(first, f"kv load '{file}' --map --copies 2 --timeout 1s")
+        assert (result.exit_code, "the write was applied" in result.stderr) == (3, True)
