@@ -78,6 +78,13 @@ func (c *Client) Delete(ctx context.Context, key string) (found bool, err error)
 	return response.GetFound(), err
 }
 
+// Touch lets a key live for at least ttl more, and returns whether it has a value. Unlike a Put, it never undoes a
+// concurrent Delete. It never shortens a TTL, and a key without a TTL keeps none.
+func (c *Client) Touch(ctx context.Context, key string, ttl time.Duration) (found bool, err error) {
+	response, err := c.KV.Touch(ctx, &gossipv1.KeyValueServiceTouchRequest{Key: key, Ttl: durationpb.New(ttl)})
+	return response.GetFound(), err
+}
+
 // Add adds to a counter, and returns its new value at the node. The amount counts once, however often the call is retried.
 func (c *Client) Add(ctx context.Context, key string, amount int64, options ...RequestOption) (int64, error) {
 	response, err := c.Counter.Add(ctx, &gossipv1.CounterServiceAddRequest{Key: key, Amount: amount, RequestId: applyOptions(options).id})

@@ -1,7 +1,9 @@
 package gossip
 
 import (
+	"cmp"
 	"maps"
+	"slices"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 )
@@ -17,8 +19,8 @@ type replica struct {
 	entries     map[string]*gossipv1.Entry // nil until the first snapshot is complete
 	sync        *gossipv1.SyncState        // nil unless the watch has caught up
 	hasSynced   bool
-	syncedClock uint64            // the highest clock from a synced node
-	adopted     map[string]uint64 // the clocks of the newer writes in entries
+	syncedClock uint64               // the highest clock from a synced node
+	adopted     map[string][2]uint64 // the ranks of the newer writes in entries
 	incoming    *snapshot
 }
 
@@ -47,7 +49,7 @@ func (r *replica) apply(event *gossipv1.KeyValueServiceWatchResponse) {
 		// An unsynced node that knows neither a key nor a peer has lost its data, or has never had any.
 		isBlank := len(in.entries) == 0 && event.Sync.GetMembers() == 1
 		if event.Sync.GetHasSynced() || !r.hasSynced && (r.entries != nil || !isBlank) {
-			r.entries, r.hasSynced, r.adopted = in.entries, event.Sync.GetHasSynced(), map[string]uint64{}
+			r.entries, r.hasSynced, r.adopted = in.entries, event.Sync.GetHasSynced(), map[string][2]uint64{}
 			in.isShown, in.newer = true, nil
 		}
 	}
@@ -72,14 +74,16 @@ func (r *replica) applyBatch() {
 
 func (r *replica) showNewerWrites() {
 	for key, change := range r.incoming.newer {
-		if change.Clock >= r.adopted[key] {
-			r.adopted[key] = change.Clock
+		// A conditional write competes at the clock of its root.
+		rank, held := [2]uint64{cmp.Or(change.RootClock, change.Clock), change.Clock}, r.adopted[key]
+		if slices.Compare(rank[:], held[:]) >= 0 {
+			r.adopted[key] = rank
 			writeEntry(r.entries, change)
 		}
 	}
 	clear(r.incoming.newer)
 	if len(r.adopted) > len(r.entries)+maxDeletions {
-		maps.DeleteFunc(r.adopted, func(key string, _ uint64) bool { return r.entries[key] == nil })
+		maps.DeleteFunc(r.adopted, func(key string, _ [2]uint64) bool { return r.entries[key] == nil })
 	}
 }
 

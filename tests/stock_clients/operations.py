@@ -110,6 +110,16 @@ def replace_file(path, *lines):
     return str(new.replace(path))
 
 
+async def test_each_library_extends_a_session_and_revives_none(node, connect):
+    for program in await connect(node.client_address):
+        await node.kv.put("session", "ann", ttl=60)
+        before = (await node.kv.get("session")).expires_at
+        assert list((await program.attempt("touch", "session")).words) == ["true"], program
+        assert (await node.kv.get("session")).expires_at > before + 3_000
+        await node.kv.delete("session")
+        assert list((await program.attempt("touch", "session")).words) == ["false"], program
+
+
 async def test_each_library_rejects_the_bad_calls(node, connect):
     await node.kv.put("key", "old")
     for program in await connect(node.client_address):

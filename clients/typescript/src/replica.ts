@@ -41,7 +41,7 @@ export class Replica {
   #batch: WatchEvent[] = [];
   /** The highest clock from a synced node. */
   #syncedClock: bigint | undefined;
-  /** The incoming writes after that clock, until they are shown, and then their clocks. */
+  /** The incoming writes after that clock, until they are shown, and then their ranks. */
   readonly #newer = new Map<string, WatchEvent>();
   readonly #adopted = new Map<string, bigint>();
 
@@ -107,8 +107,9 @@ export class Replica {
     const entries = this.entries as Entries;
     const changes = [];
     for (const [key, event] of this.#newer) {
-      if (event.clock < (this.#adopted.get(key) ?? 0n)) continue;
-      this.#adopted.set(key, event.clock);
+      const rank = ((event.rootClock || event.clock) << 64n) + event.clock; // a conditional write competes at its root
+      if (rank < (this.#adopted.get(key) ?? 0n)) continue;
+      this.#adopted.set(key, rank);
       const [before, change] = [entries.get(key), write(entries, event)];
       if (!isSameValue(before, change.value)) changes.push(change);
     }

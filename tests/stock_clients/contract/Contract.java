@@ -89,6 +89,7 @@ public class Contract {
       case "put": client.put(name, arguments.get(1)); return "";
       case "peek": return lastMirror.get(name).orElse("");
       case "expire": client.put(name, "value", parseSeconds(arguments.get(1))); return "";
+      case "touch": return String.valueOf(client.touch(name, Duration.ofHours(1)));
       case "delete": client.delete(name); return "";
       case "create":
         try {

@@ -96,7 +96,7 @@ def deleted_counter_violations(
         key: a counter that was deleted, and has no requests.
         writes: its increments, resets and deletes.
         host: the node to check.
-        has_purged: whether any node has purged anything.
+        has_purged: whether a node may have purged the delete after its whole retention.
     """
     covers = host.store.coverage.covers
     least = most = 0

@@ -63,8 +63,11 @@ def check_deletes(world: World, truth: GroundTruth) -> Iterator[str]:
         if key in truth.folded_counters:
             continue
         if all(counter != key for counter, _ in truth.requests):  # the store's random tests cover the rest
+            # An eviction is no excuse: before the retention is over, no deleted increment may return.
+            age = (truth.now - min(one.time for one in writes if one.verb == "counter-delete")) * truth.fastest_rate
             for host in truth.hosts:
-                yield from deleted_counter_violations(key, writes, host, has_purged=world.history.purged)
+                has_purged = world.history.purged and age >= host.spec.retention
+                yield from deleted_counter_violations(key, writes, host, has_purged=has_purged)
 
 
 def check_folds(world: World, truth: GroundTruth) -> Iterator[str]:

@@ -67,6 +67,9 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		return []string{lastMirror.Load().Get(name).GetValue().GetText()}, nil
 	case "expire":
 		return nil, client.Put(ctx, name, "value", gossip.WithTTL(parseSeconds(arguments[1])))
+	case "touch":
+		found, err := client.Touch(ctx, name, time.Hour)
+		return []string{fmt.Sprint(found)}, err
 	case "delete":
 		_, err := client.Delete(ctx, name)
 		return nil, err
