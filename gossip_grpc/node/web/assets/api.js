@@ -68,6 +68,15 @@ export const requestId = () => crypto.randomUUID?.() ?? `${Math.random()}`;
 export const call = (service, method, request = {}, signal) =>
   ask(`gossip.v1.${service}Service/${method}`, request, signal);
 
+export async function readEntry(key, signal) {
+  try {
+    return (await call("KeyValue", "Get", { key }, signal)).entry;
+  } catch (error) {
+    if (error.code === "not_found") return undefined;
+    throw error;
+  }
+}
+
 // Yields the responses of a watch, which arrive as JSON lines.
 export async function* watch(service, method, request, signal) {
   const response = await post(`gossip.v1.${service}Service/${method}`, request, signal);
@@ -89,7 +98,7 @@ export async function* watch(service, method, request, signal) {
 
 // Watches until the signal aborts, and resumes from the last token after each interruption. To resume after an abort, pass
 // that token in the request.
-export async function follow(service, method, request, signal, take) {
+export async function follow(service, method, request, signal, take, onError = () => {}) {
   let token = request.resumeToken ?? "";
   while (!signal.aborted) {
     try {
@@ -100,6 +109,7 @@ export async function follow(service, method, request, signal, take) {
     } catch (error) {
       if (signal.aborted) return;
       if (error.code === "invalid_argument") token = "";
+      onError(error);
     }
     await new Promise((resolve) => setTimeout(resolve, 1000));
   }

@@ -1,6 +1,6 @@
 // The cluster view: the ring of members, membership events, the selected member's details, and the charts.
 
-import { ask, call } from "./api.js";
+import { ask, call, nodeTime } from "./api.js";
 import { confirm } from "./dialog.js";
 import { clock, duration, h, plural, reconcile, show, size } from "./dom.js";
 import { track } from "./results.js";
@@ -63,7 +63,7 @@ export class Cluster {
     const name = member.nodeId;
     const status = word(member.status, "MEMBER_STATUS_");
     const before = this.members.get(name)?.status;
-    const since = Date.now() - seconds(member.statusAge) * 1000;
+    const since = nodeTime() - seconds(member.statusAge) * 1000;
     if (kind === "forgotten") this.members.delete(name);
     else this.members.set(name, { ...member, status, since });
     if (kind === "snapshot") {
@@ -71,7 +71,7 @@ export class Cluster {
       this.happened.push({ at: since, name, kind: status, cause });
       return; // drawn once the snapshot is complete
     }
-    this.note(kind === status ? since : Date.parse(event.observeTime), name, kind, event.cause);
+    this.note(Date.parse(event.observeTime), name, kind, event.cause);
     this.draw();
     if (before !== status) this.ring.flash(name, status);
     if (name === this.selected) this.explain();
@@ -84,7 +84,7 @@ export class Cluster {
   }
 
   note(at, name, kind, cause) {
-    this.happened.push({ at, name, kind, cause });
+    this.happened.unshift({ at, name, kind, cause }); // of two events with one time, the later stays on top
     this.sortHappened();
   }
 
@@ -106,7 +106,7 @@ export class Cluster {
     this.self = status.nodeId;
     this.sites = status.zones ?? [];
     this.onlyAtSite = status.onlyAtSite;
-    const started = Date.now() - seconds(status.uptime) * 1000;
+    const started = nodeTime() - seconds(status.uptime) * 1000;
     if (!this.started || Math.abs(started - this.started) > JOIN_PERIOD) {
       this.started = started;
       this.drawHappened();
@@ -132,7 +132,7 @@ export class Cluster {
 
   draw() {
     const all = [...this.members];
-    const present = all.filter(([, { status, since }]) => status !== "left" || Date.now() - since < HIDE_LEFT_AFTER);
+    const present = all.filter(([, { status, since }]) => status !== "left" || nodeTime() - since < HIDE_LEFT_AFTER);
     const departed = all.length - present.length;
     this.past.hidden = !departed;
     this.past.textContent = this.everybody ? "Hide departed members" : `Show ${departed} departed`;

@@ -1,6 +1,7 @@
 // The views of keys, counters and sets. A dialog takes an existing key from its item, because a text field drops newlines.
 
-import { call, nodeTime, requestId } from "./api.js";
+import { call, readEntry, requestId } from "./api.js";
+import { changeKey } from "./changes.js";
 import { confirm, dialog, input } from "./dialog.js";
 import { duration, h, plural, show as fill } from "./dom.js";
 import { hasHistory, openHistory, writeTime } from "./history.js";
@@ -9,73 +10,17 @@ import { describeFailure, notify, track } from "./results.js";
 import { linkTo, setOptions } from "./route.js";
 import { MAX_PAGE_SIZE, PAGE, paced, PrefixTable } from "./table.js";
 import { describeValue, quoted, readText, restoreLineEndings, toBase64, visible } from "./text.js";
+import { liveTime, secondsLeft } from "./times.js";
 
 const LONG = 160; // characters of a value in the table
 const ELEMENTS_PAGE = 500;
-const MIN_TTL = 0.001; // seconds
 const SEARCHED_KEYS = 200000; // that a search for a word loads, at first and with each request for more
 const MAX_SEARCH_IDLE = 60000; // milliseconds between reloads of those keys, while the data changes
 const SEPARATORS = { "/": "Folders by /", ":": "Folders by :", ".": "Folders by .", none: "No folders" };
 
 const short = (value) => (value.length > LONG ? `${value.slice(0, LONG)}…` : value);
 const seconds = (properties) => input({ type: "number", min: 0.001, step: "any", ...properties });
-const secondsLeft = (entry) => (entry?.expireTime ? Math.max((Date.parse(entry.expireTime) - nodeTime()) / 1000, MIN_TTL) : null);
-const describeExpiry = (entry) => `in ${duration(secondsLeft(entry))}`;
 const NO_UNDO = "This applies to all nodes, and cannot be undone.";
-
-async function readEntry(key, signal) {
-  try {
-    return (await call("KeyValue", "Get", { key }, signal)).entry;
-  } catch (error) {
-    if (error.code === "not_found") return undefined;
-    throw error;
-  }
-}
-
-const hasSameValue = (a, b) => JSON.stringify(a?.value) === JSON.stringify(b?.value);
-
-// Changes a key only while it has a value that the user has seen, and otherwise asks. `change` receives the key's current
-// entry, and returns a put, or null to delete the key. Returns false if the user cancels. No change is
-// sent once `signal` has aborted.
-async function changeKey(key, seen, verb, change, signal) {
-  let mayBind = false;
-  let isWaived = false;
-  for (;;) {
-    const current = await readEntry(key, signal);
-    if (!hasSameValue(current, seen)) {
-      const details = current
-        ? [`Its value, written by ${current.dot.origin.nodeId}, is now:`, h("pre", {}, describeValue(current.value))]
-        : ["It was deleted, or it has expired."];
-      if (!(await confirm(`${quoted(key)} ${seen ? "has changed since you opened it" : "already exists"}`, verb, ...details))) return false;
-      seen = current;
-      continue;
-    }
-    const put = change(current);
-    if (put?.nodeBound && current?.nodeBound && !mayBind) {
-      mayBind = await mayRebind(current, signal);
-      if (!mayBind) return false;
-      continue; // the value may have changed during the question
-    }
-    // Only this node can bind a value to itself.
-    if (isWaived || put?.nodeBound) return call("KeyValue", put ? "Put" : "Delete", { key, ...put, expireTime: undefined });
-    const conditions = [current ? { key, dot: current.dot } : { key, absent: true }];
-    try {
-      return await call("KeyValue", "Apply", { conditions, ...(put ? { puts: [{ key, ...put, nodeBound: undefined }] } : { deletes: [key] }) });
-    } catch (error) {
-      // After the question the key is read again, because its value and its time to live may have changed meanwhile.
-      const risk = "Without the check, a change that somebody else has just made can be overwritten.";
-      isWaived = error.reason === "NO_VOTERS" && (await confirm(`${quoted(key)} cannot be checked`, "Write without the check", error.message, risk));
-      if (!isWaived && error.reason !== "CONDITION_FAILED") throw error;
-    }
-  }
-}
-
-// A write binds a value to this page's node, so that it would outlive the node that it belongs to.
-async function mayRebind({ key, dot }, signal) {
-  const [owner, { nodeId }] = [dot.origin.nodeId, await call("Cluster", "GetStatus", {}, signal)];
-  const effect = `Saving binds it to ${nodeId} instead, so it stays when ${owner} stops. To avoid that, edit it in the web UI of ${owner}.`;
-  return owner === nodeId || confirm(`${quoted(key)} is bound to the node ${owner}`, `Bind to ${nodeId}`, effect);
-}
 
 // The fields of a put that end when an entry or a version ends.
 const keepExpiry = (entry) => entry.expireTime && { expireTime: entry.expireTime, ttl: `${secondsLeft(entry).toFixed(3)}s` };
@@ -123,14 +68,6 @@ export class Keys extends PrefixTable {
     this.element.firstElementChild.after(h("div", { class: "bar browse" }, this.path, this.word, this.folders));
     this.element.append(this.further);
     this.showPath();
-  }
-
-  // A TTL runs down without any write.
-  start(signal) {
-    const timer = setInterval(() => {
-      for (const cell of this.body.querySelectorAll("time")) cell.textContent = describeExpiry({ expireTime: cell.dateTime });
-    }, 1000);
-    signal.addEventListener("abort", () => clearInterval(timer));
   }
 
   get separator() {
@@ -252,7 +189,7 @@ export class Keys extends PrefixTable {
     const { key, value, dot, clock, nodeBound } = entry;
     if (entry.isFolder) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, this.linkToFolder(key, key, { class: "folder" })));
     if (!dot) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, h("button", { class: "link", onclick: () => this.openKey(key) }, visible(key))));
-    const left = entry.expireTime && h("time", { datetime: entry.expireTime }, describeExpiry(entry));
+    const left = entry.expireTime && liveTime("left", entry.expireTime);
     const ends = [left, left && nodeBound && ", ", nodeBound && "with its node"];
     return h("tr", {}, this.opener(entry), h("td", { class: "value" }, h("span", { class: "clamped" }, short(describeValue(value)))),
       h("td", {}, h("span", { class: "clamped writer", title: dot.origin.nodeId }, dot.origin.nodeId)), h("td", {}, writeTime(clock)), h("td", {}, ends));
@@ -294,8 +231,9 @@ export class Keys extends PrefixTable {
       return this.changeKey(name, entry, "Overwrite", (current) => buildPut(given, current), signal, `Saved ${quoted(name)}.`);
     };
     const remove = async (_, signal) => {
-      const canUndo = await hasHistory(entry.key, signal);
-      const effect = canUndo ? "This applies to all nodes. You can restore the value from the key's history." : NO_UNDO;
+      const canUndo = !entry.nodeBound && (await hasHistory(entry.key, signal)); // a restore could not bind it to its node
+      const until = entry.expireTime ? ", until it would have expired" : "";
+      const effect = canUndo ? `This applies to all nodes. You can restore the value from the key's history${until}.` : NO_UNDO;
       if (!(await confirm(`Delete the key ${quoted(entry.key)}?`, "Delete", effect))) return false;
       const wayBack = canUndo && h("button", { onclick: () => this.showHistory(entry.key, "History") }, "Restore…");
       return this.changeKey(entry.key, entry, "Delete anyway", () => null, signal, `Deleted ${quoted(entry.key)}.`, wayBack);

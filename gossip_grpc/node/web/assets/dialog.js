@@ -7,8 +7,10 @@ const SLOW = 2000; // milliseconds after which a form says that it is still wait
 
 export const input = (properties = {}) => h("input", { autocomplete: "off", spellcheck: "false", ...properties });
 
-export function open(element) {
-  element.addEventListener("close", () => element.remove());
+// `leave` runs when the browser goes to another view, as with Back.
+export function open(element, leave = () => element.close()) {
+  addEventListener("hashchange", leave);
+  element.addEventListener("close", () => { removeEventListener("hashchange", leave); element.remove(); });
   document.body.append(element);
   element.showModal();
   return element;
@@ -65,10 +67,13 @@ export function dialog(title, fields, actions, text = "") {
       isRunning = false;
     }
   };
-  const onkeydown = async (event) => {
+  const leave = async () => {
+    if (!isEdited() || (await confirm("Discard your changes?", "Discard"))) element.close();
+  };
+  const onkeydown = (event) => {
     if (event.key !== "Escape" || !isEdited()) return;
     event.preventDefault();
-    if (await confirm("Discard your changes?", "Discard")) element.close();
+    leave();
   };
   const onclose = () => {
     if (isRunning && trouble.textContent === UNKNOWN) notify(UNKNOWN, { isFailure: true }); // until `work` knows better
@@ -89,6 +94,6 @@ export function dialog(title, fields, actions, text = "") {
       h("button", { type: "button", class: "quiet", onclick: () => element.close() }, "Cancel"),
       others.map(({ name, work }) => h("button", { type: "button", class: "danger", onclick: () => run(work) }, name)),
     ),
-  )));
+  )), leave);
   return { run, isEdited, close: () => element.close(), insert: (child) => trouble.before(child) };
 }

@@ -1,9 +1,9 @@
 // Events as they reach this node, by topic.
 
-import { call, follow, requestId } from "./api.js";
+import { call, follow, hasToken, requestId } from "./api.js";
 import { dialog } from "./dialog.js";
 import { clock, h } from "./dom.js";
-import { track } from "./results.js";
+import { describeFailure, track } from "./results.js";
 import { describeValue, quoted, visible } from "./text.js";
 
 const MAX_EVENTS = 500;
@@ -15,10 +15,12 @@ export class Events {
     this.topics = h("div", { class: "topics", role: "group", "aria-label": "Topics" });
     this.list = h("ol", { class: "happened events" });
     this.gap = h("p", { class: "quiet", role: "status", hidden: true });
+    this.access = h("p", { class: "quiet", role: "status" });
     this.element = h(
       "section",
       { class: "data" },
       h("div", { class: "bar" }, this.topics, h("button", { class: "primary", onclick: () => this.publish() }, "Publish")),
+      this.access,
       this.gap,
       this.list,
     );
@@ -27,7 +29,13 @@ export class Events {
 
   start(signal) {
     const request = { topics: ["*"], start: "SUBSCRIPTION_START_RETAINED" };
+    const showAccess = (text = hasToken() ? "Your token shows only the topics that it may read." : "") => {
+      this.access.textContent = text;
+      this.access.hidden = !text;
+    };
+    showAccess();
     follow("Event", "Subscribe", request, signal, ({ event, resetCause, cause }) => {
+      showAccess();
       if (resetCause === "RESET_CAUSE_EVENTS_MAY_BE_LOST") {
         this.gap.textContent = `${clock(new Date().toISOString())}: ${cause}.`;
         this.gap.hidden = false;
@@ -37,7 +45,7 @@ export class Events {
       if (this.events.some((other) => other.name === name)) return;
       this.events = [{ ...event, name }, ...this.events].slice(0, MAX_EVENTS);
       this.later ??= requestAnimationFrame(() => { this.later = null; this.draw(); });
-    });
+    }, (error) => error.code === "permission_denied" && showAccess(describeFailure(error)));
   }
 
   draw() {

@@ -1,7 +1,8 @@
 // The history of a key, the changes under a prefix, and the writes that other nodes have displaced. All merge the journals
 // of all members, because a load balancer may have chosen this page's node.
 
-import { call, hasToken, nodeTime } from "./api.js";
+import { call, hasToken, nodeTime, readEntry } from "./api.js";
+import { describeCurrent } from "./changes.js";
 import { confirm, input, open } from "./dialog.js";
 import { h, plural, show } from "./dom.js";
 import { describeFailure } from "./results.js";
@@ -125,8 +126,12 @@ export function openHistory(key, write, title = "History", options = {}) {
     const question = version.isDelete ? `Delete the key ${quoted(version.key)} again?` : `Restore this value of ${quoted(version.key)}?`;
     const details = [!version.isDelete && h("pre", {}, content(version)), "This applies to all nodes. The current value enters the history."];
     if (version.expireTime) details.push(`It expires at ${localTime(version.expireTime)}, like this version.`);
+    // A listing may lack the key's current value, which the question must then show.
+    const isShown = !isListing || current.has(version.key);
+    const seen = isShown ? current.get(version.key) : await readEntry(version.key, closed.signal);
+    if (seen && !isShown) details.push(...describeCurrent(seen));
     if (!(await confirm(question, "Restore", ...details))) return;
-    const written = await write(version, current.get(version.key), closed.signal).catch((error) => {
+    const written = await write(version, seen, closed.signal).catch((error) => {
       throw new Error(describeFailure(error));
     });
     await load("", written.session);

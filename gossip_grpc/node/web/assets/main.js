@@ -11,6 +11,7 @@ import { Locks } from "./locks.js";
 import { Members } from "./members.js";
 import { readRoute, savePosition } from "./route.js";
 import { Catalog, Instances, Services } from "./services.js";
+import { updateLiveTimes } from "./times.js";
 
 const OVERVIEW_INTERVAL = 1000; // milliseconds
 const OVERVIEW_TIMEOUT = 4000; // milliseconds after which the node counts as not responding
@@ -21,7 +22,7 @@ const cluster = new Cluster();
 const catalog = new Catalog(showUnhealthy);
 const VIEWS = {
   cluster: ({ member }) => { cluster.showMember(member ?? null); return cluster; },
-  members: () => new Members(cluster),
+  members: () => new Members(cluster, catalog),
   services: ({ service }) => new (service ? Instances : Services)(catalog),
   clients: () => new Clients(),
   keys: () => new Keys(),
@@ -165,4 +166,5 @@ addEventListener("keydown", (event) => {
     view.search.focus();
   } else if (event.key === "Escape" && !typing && cluster.selected) cluster.select(cluster.selected);
 });
+setInterval(updateLiveTimes, 1000);
 show();

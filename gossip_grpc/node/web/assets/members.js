@@ -2,6 +2,7 @@
 
 import { compareNames, duration, h, plural, size } from "./dom.js";
 import { linkTo } from "./route.js";
+import { describeMaintenance } from "./services.js";
 import { contains, Table } from "./table.js";
 
 const COLUMNS = ["Member", "Status", "Peer address", "Version", "Tags"];
@@ -25,9 +26,10 @@ const describeUnconfirmed = ({ count, age } = {}) =>
   (count ? ` · ${plural(count, "write")} only at this site, the oldest for ${duration(Number.parseFloat(age))}` : "");
 
 export class Members extends Table {
-  constructor(cluster) {
+  constructor(cluster, catalog) {
     super("member", COLUMNS, "Search by member, zone, status, address or tag");
     this.cluster = cluster;
+    this.catalog = catalog;
     this.poll = () => this.refresh();
   }
 
@@ -36,6 +38,7 @@ export class Members extends Table {
     const ownZone = members.get(self)?.zone ?? "";
     const all = [...members.values()].map(({ nodeId, status, cause, zone = "", peerAddress, version, tags = {} }) => ({
       key: nodeId, status, cause, zone, peerAddress, version, isSelf: nodeId === self, tags: Object.entries(tags).map((tag) => tag.join("=")),
+      maintenance: this.catalog.maintainedNodes.get(nodeId),
     }));
     const found = all.filter(({ key, zone, status, peerAddress, tags }) => contains(this.query, key, zone, status, peerAddress, ...tags));
     found.sort((a, b) => (b.zone === ownZone) - (a.zone === ownZone) || compareNames(a.zone, b.zone) ||
@@ -69,12 +72,13 @@ export class Members extends Table {
     ));
   }
 
-  memberRow({ key, status, cause, peerAddress, version, isSelf, tags }) {
+  memberRow({ key, status, cause, peerAddress, version, isSelf, tags, maintenance }) {
     return h(
       "tr",
       {},
       h("th", { scope: "row" }, h("a", { href: linkTo("cluster", { member: key }) }, key), isSelf && h("small", {}, " this node")),
-      h("td", { class: "long" }, h("span", { class: `badge ${status}` }, status), status !== "alive" && cause && h("small", {}, ` ${cause}`)),
+      h("td", { class: "long" }, h("span", { class: `badge ${status}` }, status), status !== "alive" && cause && h("small", {}, ` ${cause}`),
+        maintenance && [" ", h("span", { class: "badge left" }, "maintenance"), h("small", {}, " ", describeMaintenance({ ...maintenance, nodeId: "" }))]),
       h("td", { class: "whole" }, peerAddress),
       h("td", { class: "whole" }, version),
       h("td", { class: "long" }, tags.join(", ")),

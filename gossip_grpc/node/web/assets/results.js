@@ -6,6 +6,7 @@ import { h, show } from "./dom.js";
 const SLOW = 2000; // milliseconds after which a pending change is reported
 const SHOWN_FOR = 10000; // milliseconds, for a success. A failure stays until it is dismissed
 export const UNKNOWN = `${NO_RESPONSE} The outcome is unknown: a change that was sent may still take effect.`;
+const API_FIELD = /^(conditions|puts|deletes|elements)\[\d+\](?:\.(key|value|ttl))?(?:\.\w+)*/; // the form has no such names
 
 const element = document.getElementById("result");
 let timer;
@@ -21,8 +22,9 @@ export function notify(text, { isFailure = false, action = null } = {}) {
 
 export function describeFailure({ code, message }) {
   if (message === NO_RESPONSE) return UNKNOWN;
-  if (code !== "permission_denied") return message;
-  return `Your token is read-only here, or has no access: ${message.split(";")[0]}.`;
+  const text = message.replace(API_FIELD, (_, list, field) => `the ${field ?? (list === "elements" ? "element" : "key")}`);
+  if (code !== "permission_denied") return text;
+  return `Your token is read-only here, or has no access: ${text.split(";")[0]}.`;
 }
 
 // Sends one change, and reports its outcome, also if its dialog is closed meanwhile.

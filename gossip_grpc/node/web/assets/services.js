@@ -1,9 +1,10 @@
 // The overview of services, and the instances of one service. Programs register themselves, so there is nothing to edit.
 
 import { call } from "./api.js";
-import { compareNames, duration, h, plural } from "./dom.js";
+import { compareNames, h, plural } from "./dom.js";
 import { linkTo } from "./route.js";
 import { contains, paced, Table } from "./table.js";
+import { liveTime } from "./times.js";
 
 const PAGE_SIZE = 1000;
 const MAX_PAGES = 50;
@@ -14,20 +15,30 @@ const count = (instances, wanted) => instances.filter(({ state }) => state === w
 const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state) || compareNames(a.key, b.key);
 const matches = (query, { service, endpoint, nodeId, zone, tags = [] }) => contains(query, service, endpoint, nodeId, zone, ...tags);
 
-function describeMaintenance({ reason, nodeId, startTime }) {
-  const age = Math.max(Math.round((Date.now() - Date.parse(startTime)) / 1000), 0);
-  return `${reason} (${nodeId ? `node ${nodeId}, ` : ""}for ${duration(age)})`;
-}
+export const describeMaintenance = ({ reason, nodeId, startTime }) => [`${reason} (${nodeId ? `node ${nodeId}, ` : ""}`, liveTime("age", startTime), ")"];
+const describeCause = ({ cause, maintenance }) => (maintenance ? describeMaintenance(maintenance) : cause);
 
 function describeHealth(instances) {
   const others = ["unhealthy", "unreachable", "maintenance", "draining"].filter((state) => count(instances, state)).map((state) => `${count(instances, state).toLocaleString("en")} ${state === "maintenance" ? "in maintenance" : state}`);
   return [plural(instances.length, "instance"), ...others].join(", ");
 }
 
+async function readMaintainedNodes() {
+  const found = new Map();
+  let pageToken = "";
+  do {
+    const page = await call("Discovery", "ListMaintenance", { pageSize: PAGE_SIZE, pageToken });
+    for (const one of page.maintenances ?? []) if (one.nodeId) found.set(one.nodeId, one);
+    pageToken = page.nextPageToken;
+  } while (pageToken);
+  return found;
+}
+
 // All instances. The header reports unhealthy ones in every view, so the views share one listing.
 export class Catalog {
   constructor(onChange) {
     this.onChange = onChange;
+    this.maintainedNodes = new Map();
     this.refresh = paced(async () => document.hidden || this.load());
   }
 
@@ -46,14 +57,15 @@ export class Catalog {
     for (let pages = 0; pages < MAX_PAGES; pages += 1) {
       const { instances = [], nextPageToken } = await call("Discovery", "List", { pageSize: PAGE_SIZE, pageToken, includeUnreachable: true });
       for (const instance of instances) {
-        const { address, port = 0, health, nodeId, maintenance } = instance;
+        const { address, port = 0, health, nodeId } = instance;
         const endpoint = `${address.includes(":") ? `[${address}]` : address}:${port}`;
-        found.push({ ...instance, ...(maintenance && { cause: describeMaintenance(maintenance) }), endpoint, key: `${endpoint} ${nodeId}`, state: health.replace("INSTANCE_HEALTH_", "").toLowerCase() });
+        found.push({ ...instance, endpoint, key: `${endpoint} ${nodeId}`, state: health.replace("INSTANCE_HEALTH_", "").toLowerCase() });
       }
       pageToken = nextPageToken;
       if (!pageToken) break;
     }
     this.instances = found;
+    this.maintainedNodes = await readMaintainedNodes();
     this.caveat = pageToken ? ". Further instances are not shown" : "";
     this.onChange();
   }
@@ -77,7 +89,7 @@ export class Services extends Table {
       unreachable: count(instances, "unreachable"),
       draining: count(instances, "draining"),
       maintenance: count(instances, "maintenance"),
-      failing: instances.filter(({ state }) => state !== "healthy" && state !== "draining").sort(byState).slice(0, 1).map(({ endpoint, cause }) => `${endpoint}: ${cause ?? "unhealthy"}`),
+      failing: instances.filter(({ state }) => state !== "healthy" && state !== "draining").sort(byState).slice(0, 1).map(({ endpoint, cause, maintenance }) => ({ endpoint, cause, maintenance })),
       tags: [...new Set(instances.flatMap(({ tags = [] }) => tags))].sort().join(", "),
     }));
     const failingShare = ({ unhealthy, unreachable, total }) => (unhealthy + unreachable) / total;
@@ -94,7 +106,7 @@ export class Services extends Table {
       {},
       h("th", { scope: "row" }, h("a", { href: linkTo("services", { service: key }) }, key)),
       h("td", { class: "whole" }, h("span", { class: `badge ${tone}` }, `${healthy} of ${total} healthy`), unreachable > 0 && h("small", {}, ` ${unreachable} unreachable`), draining > 0 && h("small", {}, ` ${draining} draining`), maintenance > 0 && h("small", {}, ` ${maintenance} in maintenance`)),
-      h("td", { class: "long" }, failing, unhealthy + unreachable + maintenance > 1 && h("small", {}, ` and ${unhealthy + unreachable + maintenance - 1} more`)),
+      h("td", { class: "long" }, failing.map((one) => [`${one.endpoint}: `, describeCause(one) ?? "unhealthy"]), unhealthy + unreachable + maintenance > 1 && h("small", {}, ` and ${unhealthy + unreachable + maintenance - 1} more`)),
       h("td", { class: "long" }, h("span", { class: "clamped", title: tags }, tags)),
     );
   }
@@ -114,13 +126,13 @@ export class Instances extends Table {
     return this.firstRows(items.sort(byState), describeHealth(items) + this.catalog.caveat);
   }
 
-  row({ endpoint, state, cause, nodeId, zone, tags = [] }) {
+  row({ endpoint, state, cause, maintenance, nodeId, zone, tags = [] }) {
     return h(
       "tr",
       {},
       h("th", { scope: "row" }, endpoint),
       h("td", {}, h("span", { class: `badge ${TONES[state] ?? "left"}` }, state)),
-      h("td", { class: "long" }, cause),
+      h("td", { class: "long" }, describeCause({ cause, maintenance })),
       h("td", {}, nodeId),
       h("td", {}, zone),
       h("td", { class: "long" }, tags.join(", ")),

@@ -1,5 +1,6 @@
 // Tables with a search and a total, which refresh when the node's data changes.
 
+import { hasToken } from "./api.js";
 import { input } from "./dialog.js";
 import { h, plural, reconcile } from "./dom.js";
 import { readRoute, savePosition, setOptions } from "./route.js";
@@ -104,7 +105,8 @@ export class Table {
   }
 
   describeEmpty() {
-    return this.query ? `No ${this.noun} ${this.relation ?? "matches"} ${quoted(this.query)}.` : this.empty;
+    if (this.query) return `No ${this.noun} ${this.relation ?? "matches"} ${quoted(this.query)}.`;
+    return hasToken() ? `${this.empty} Your token shows only the ${this.noun}s that it may read.` : this.empty;
   }
 
   // The result of `read` for items that are all in the browser.
