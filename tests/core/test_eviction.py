@@ -4,16 +4,19 @@ import pytest
 
 from gossip_grpc.common.request_ids import format_request_id
 from gossip_grpc.core.cleanup.eviction import CATCH_UP_PERIOD, CHECK_EVERY_TOMBSTONES, EvictionPolicy
+from gossip_grpc.core.crdt.failover_grace import key_of_fence
 from gossip_grpc.core.maintenance import RECEIPTS_EVICTED_EVENT
 from gossip_grpc.core.model.limits import LOCK_PREFIX, Limits
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica.capacity import ProcessMemory
+from gossip_grpc.core.replica.garbage import CLEANUP_BATCH_SIZE
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError
+from gossip_grpc.node.discovery.fences import FENCE_TTL
 from gossip_grpc.node.server.diagnostics.capacity import list_capacity_problems
 from tests.core.test_short_lived import held, run_until, start
 from tests.core.test_sync_state import Cluster
-from tests.support.samples import B, lease, member
+from tests.support.samples import B, lease, member, register
 
 MIB = 1 << 20
 
@@ -123,3 +126,18 @@ def test_spent_request_ids_yield_to_live_data_newest_first_and_chosen_ones_never
     kept = [record.slot[1] for record in engine.store.records() if record.kind is Kind.COUNTER_RECEIPT]
     assert 1 < len(kept) < 60
     assert kept == [*ids[: len(kept) - 1], "order-1"]
+
+
+def test_a_fence_outlasts_its_record_only_briefly():
+    engine = start()
+    keys = [f"\0web/{number}" for number in range(CLEANUP_BATCH_SIZE + 2)]
+    engine.store.merge([register(keys[0], "claims", B), register(keys[1], None, B, 2)], 0.0)
+    for key in keys:
+        engine.writes.put(key_of_fence(key, "a"), b"stamps", 0.0, ttl=FENCE_TTL)
+    engine.writes.clock_skew = 60.0
+    run_until(engine, 100.0)
+    engine.writes.clock_skew = 0.0
+    run_until(engine, 150.0)
+    assert all(map(engine.store.leases.has_fence, keys))
+    run_until(engine, 220.0)
+    assert list(filter(engine.store.leases.has_fence, keys)) == keys[:1]

@@ -3,8 +3,8 @@
 A fence says: "these holders' claims up to these stamps are over". Every node hides a record whose claims are all
 fenced, so a fence also works while the record's node is down. A later call has a later stamp, and passes the fence.
 
-A node has at most one fence for each record, with at most the holders of that record, and for `FENCE_TTL`. Fences have
-their own key range, so lookups never scan them.
+A node has at most one fence for each record, with at most the holders of that record, and for `FENCE_TTL` or until the
+record is gone (core/cleanup/spent_fences.py). Fences have their own key range, so lookups never scan them.
 """
 
 from __future__ import annotations
