@@ -42,6 +42,7 @@ class NodeProcess:
         self.node_id = node_id
         self.peer_address = ""
         self.client_address = ""
+        self.wrapper: Sequence[str] = ()  # a command that executes the node, such as prlimit
         self.suspicions = 0  # how often it has logged that a member is suspect or dead
         self.client: AsyncClient
         given: dict[str, object] = {
@@ -72,8 +73,8 @@ class NodeProcess:
     async def start(self) -> None:
         """Start the process and wait until it listens."""
         self._process = await asyncio.create_subprocess_exec(
-            sys.executable,
-            *("-m", "gossip_grpc", "node"),
+            *self.wrapper,
+            *(sys.executable, "-m", "gossip_grpc", "node"),
             env=self._environment,
             stdin=asyncio.subprocess.DEVNULL,
             stderr=asyncio.subprocess.PIPE,
