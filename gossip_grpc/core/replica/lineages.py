@@ -19,7 +19,7 @@ version, but holds neither that nor a successor. Such a touch is an *orphan*: it
 tombstone that outranks all touches of that version and nothing else. A version that has merely expired would look the
 same, so expired keys are kept while a member is away, for as long as they have room (cleanup/eviction.py).
 
-**The last release** drops the root of a record that it stores or relays. That copy ranks at its own clock, and so above
+**Release 0.12.0** drops the root of a record that it stores or relays. That copy ranks at its own clock, and so above
 its successors. So conditional writes get no root while a member runs that release. A node that sees the last such
 member go writes `ROOTS_SINCE_KEY`, and no later root is older than that write. A touch that loses its root still loses
 to every later put and delete, because of its clock.
@@ -36,7 +36,7 @@ MAX_ROOT_AGE = 3_600 * TICKS_PER_SECOND
 """A conditional write yields to the unseen plain writes that are up to this many ticks older than itself."""
 
 ROOTS_SINCE_KEY = f"{RESERVED_PREFIX}roots/since"
-"""Its clock is a time since which no member has run the last release."""
+"""Its clock is a time since which no member has run release 0.12.0."""
 
 
 def derive_touch(parent: Record, expires_at: int) -> Lineage:
@@ -68,7 +68,7 @@ def end_orphans(store: Store, now: float) -> list[Record]:
 
 
 def mark_upgrade(store: Store, now: float) -> list[Record]:
-    """Write `ROOTS_SINCE_KEY` if the last member of the last release has just been upgraded or removed."""
+    """Write `ROOTS_SINCE_KEY` if the last member of release 0.12.0 has just been upgraded or removed."""
     if not store.marks.has_seen_outdated or store.marks.outdated:
         return []
     store.marks.has_seen_outdated = False

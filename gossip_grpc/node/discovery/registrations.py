@@ -20,8 +20,6 @@ Between nodes, three rules apply:
 
 3. **A node drops its fenced claims.** If it has heard from the holder since, through an open call or a renewal, it
    stamps the claim again instead, unless that was deregistered.
-
-A node of the last release knows no fences. It overwrites the records of other nodes, and expects the same of them.
 """
 
 from __future__ import annotations
@@ -73,7 +71,7 @@ RESTAMP_TIMEOUT = 1.0
 its move, and that node then stamps the claim again."""
 
 DEREGISTERED, DEREGISTERED_TTL = "deregistered", 600_000
-"""The value that deregisters a holder everywhere, or a record for the last release, and its TTL in milliseconds."""
+"""The value that deregisters a holder everywhere, and its TTL in milliseconds."""
 
 UNSAVED_TICKS = 2**20
 """Clock ticks (about a second of a hybrid clock) that a node with instances skips if it cannot sync after a crash.
@@ -400,7 +398,7 @@ class Registrations:
             return
         asked = stored.stored_check if stored.HasField("stored_check") else None
         if asked is not None:
-            asked.target = without_credentials(asked.target)  # the last release stored them, and never sent them
+            asked.target = without_credentials(asked.target)  # earlier releases stored them, and never sent them
         if key != instances.key_of(instance, instance.node_id):  # it has an IPv4-mapped address
             self._write_with_retry(key, now)
             if (key := instances.key_of(instance, instance.node_id)) in self.instances:
@@ -442,7 +440,6 @@ class Registrations:
         if held.is_deregistered:
             return
         count = len(held.claims)
-        self._follow_overwrite(held)
         self._follow_fences(held, now)
         if len(held.claims) < count:
             self._changed[held] = None
@@ -467,16 +464,6 @@ class Registrations:
                 del held.claims[holder]
             elif remaining != claim.holder_ids:
                 held.claims[holder] = claim._replace(holder_ids=frozenset(remaining))
-
-    def _follow_overwrite(self, held: LocalInstance) -> None:
-        """End the claims that another node has ended by writing this node's record, as the last release does."""
-        stored = self._store.get(Kind.REGISTER, held.key)
-        if stored is None or stored.origin.node_id == self._store.origin.node_id:
-            return
-        for holder, claim in list(held.claims.items()):
-            is_earlier = holder in TIMED_CLAIMS and all(held.called_at[one] < stored.clock for one in claim.holder_ids)
-            if is_earlier or _is_mark(stored):
-                del held.claims[holder]
 
     def _shorten_ttl(self, held: LocalInstance, now: float) -> None:
         """Let a TTL last as long as a later one elsewhere, because a client may renew at two nodes for redundancy."""

@@ -51,9 +51,6 @@ _CHECKSUM_LENGTH = 16
 _NEEDS_SYNC = b"!"
 """Begins the required writes if they leave out some writers. A node that has never synced may lack just those."""
 
-_NEW_NODES_ONLY = "~"
-"""The last release begins some tokens with this."""
-
 
 class ListedData(NamedTuple):
     """The records that a listing shows: those of some kinds whose key has a prefix."""
@@ -112,7 +109,7 @@ class PageTokens:
         Raises:
             LocalError: the token belongs to another listing.
         """
-        position = common.decode_page_token(scope, token.removeprefix(_NEW_NODES_ONLY))
+        position = common.decode_page_token(scope, token)
         return PageStart(scope, None, None) if position is None else await self.admit_position(scope, position)
 
     async def admit_position(self, scope: str, position: bytes) -> PageStart:

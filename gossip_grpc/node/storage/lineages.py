@@ -1,6 +1,6 @@
 """The text form of a record's lineage (core/replica/lineages.py), in the column `lineage` of the table `records`.
 
-The last release knows nothing of the column: it keeps the text of a row, and omits it from the rows that it writes. It
+Release 0.12.0 knows nothing of the column: it keeps the text of a row, and omits it from the rows that it writes. It
 verifies a row's checksum over the columns that it knows, so the text has a checksum of its own.
 """
 

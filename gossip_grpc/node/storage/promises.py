@@ -5,7 +5,7 @@
 | `promise` | the holder, the range and the voters |
 | `held` | the position of the held group, and the node's standing |
 | `held_records` | the records of that group. They may be large, so only a change rewrites them |
-| `held_lineages` | their lineages, by write ID, because the last release replaces only the records |
+| `held_lineages` | their lineages, by write ID, because release 0.12.0 replaces only the records |
 
 The first two also have the running time of their commit. A row with another time than the head's is outdated.
 """
