@@ -52,7 +52,7 @@ async def test_a_call_that_finds_nothing_gives_a_session_that_covers_the_purged_
         calls = {
             "get": lambda: client.kv.get("key", default=None),
             "get_many": lambda: client.kv.get_many(["key"]),
-            "linearizable": lambda: client.kv.get_many(["key"], linearizable=True),
+            "linearizable": lambda: client.kv.get("key", default=None, linearizable=True),
             "delete": lambda: client.kv.delete("key"),
             "touch": lambda: client.kv.touch("key", 1),
             "set": lambda: client.set.remove("set", "element"),

@@ -82,7 +82,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self._check_client_key(request.key)
         found = await self._read_at_deciding_member([request.key], request.session, context)
         if not found.entries:
-            raise NotFoundError(f"there is no value for {request.key!r}", metadata={"is_linearizable": "true"})
+            token = {"session": common.format_token(found.session)} if found.session.ByteSize() else {}
+            raise NotFoundError(f"there is no value for {request.key!r}", metadata={"is_linearizable": "true", **token})
         return kv_pb2.KeyValueServiceGetResponse(entry=found.entries[0], session=found.session, is_linearizable=True)
 
     async def GetMany(
