@@ -141,3 +141,15 @@ def test_a_fence_outlasts_its_record_only_briefly():
     assert all(map(engine.store.leases.has_fence, keys))
     run_until(engine, 220.0)
     assert list(filter(engine.store.leases.has_fence, keys)) == keys[:1]
+
+
+def test_a_full_replica_is_overflowing_until_a_sync_settles_the_deletes_that_it_has_received():
+    engine = start(limits=Limits(max_data_bytes=MIB))
+    keys, tombstones = fill(engine), engine.store.tombstones
+    engine.store.merge([register(key, None, B, number, 10**6) for number, key in enumerate(keys, 1)], 0.0)
+    assert not tombstones.is_overflowing
+    run_until(engine, 2.0)
+    assert tombstones.is_overflowing
+    engine.store.learn_context({B: len(keys)})
+    run_until(engine, 4.0)
+    assert (tombstones.is_overflowing, engine.store.usage.memory_bytes < 1.1 * MIB) == (False, True)

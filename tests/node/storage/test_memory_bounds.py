@@ -55,7 +55,7 @@ async def test_a_node_whose_disk_is_too_far_behind_takes_no_more_rumors(tmp_path
         with failing_disks():
             await a.kv.put_many({f"first{number}": "v" for number in range(30)})
             await until(lambda: b.engine.store.registers.get("first29"))
-            await until(b.driver.streams.is_backlog_full)
+            await until(b.driver.streams.is_swamped)
             await a.kv.put("second", "v")
             heartbeats = b.driver.streams.received["heartbeat"]
             await until(lambda: b.driver.streams.received["heartbeat"] > heartbeats + 1)
