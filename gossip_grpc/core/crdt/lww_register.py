@@ -40,7 +40,6 @@ class LWWRegisters:
 
     Attributes:
         keys: the keys that are visible to clients, sorted.
-        has_touches: whether any key has been touched, as far as this store has seen.
         on_replaced: if set, is called with the old and the new write whenever a key's record changes, except for new
             keys that are merged in bulk. The new one is None if no known write has caused the change. A write that
             arrives after its successor counts as replaced by the key's current one.
@@ -49,7 +48,6 @@ class LWWRegisters:
 
     def __init__(self, records: dict[str, Record], leases: Leases, changes: ChangeLog) -> None:
         self.keys = SortedKeys()
-        self.has_touches = False
         self.on_replaced: Callable[[Record | None, Record | None], None] | None = None
         self.on_reserved_change: Callable[[str, Record | None], None] | None = None
         self._records = records
@@ -99,8 +97,6 @@ class LWWRegisters:
     def on_slot_change(self, old: Record | None, new: Record | None, cause: Record, now: float) -> None:
         """Update the visible keys and notify watchers; see `RecordIndex.on_slot_change` in slots.py."""
         key = cause.slot
-        if cause.lineage is not None and cause.is_touch:
-            self.has_touches = True
         was_visible = old is not None and (
             self._leases.remove_lease(old) if type(old.content) is Lease else old.content is not None
         )

@@ -131,7 +131,7 @@ class Capacity:
 
     def _check_records(self, drafts: Sequence[Draft], more: int, size: int) -> None:
         store, usage = self._store, self._store.usage
-        olds = (old for kind, slot, _, _ in drafts if (old := store.get(kind, slot)) is not None)
+        olds = (old for slot in {draft[:2] for draft in drafts} if (old := store.get(*slot)) is not None)
         more += max(size - sum(value_bytes_of(old.kind, old.slot, old.content) for old in olds), 0) // BYTES_PER_RECORD
         if not more or _is_fence(drafts):
             return
@@ -150,7 +150,8 @@ class Capacity:
         )
 
     def _check_bytes(self, drafts: Sequence[Draft]) -> None:
-        if (growth := sum(map(self._estimate_growth, drafts))) <= 0 or _is_fence(drafts):
+        last_drafts = {draft[:2]: draft for draft in drafts}  # a slot shrinks only once
+        if (growth := sum(map(self._estimate_growth, last_drafts.values()))) <= 0 or _is_fence(drafts):
             return
         self._measure_memory()
         store, usage, data_type = self._store, self._store.usage, data_type_of(*drafts[-1][:3])

@@ -166,7 +166,7 @@ class GarbageCollector:
                 self.newest_evicted_at = max(self.newest_evicted_at, since)
             return False
         if record.is_released:
-            return is_key and self._slots.registers.has_touches and tombstones.keep_for_touches(record)
+            return is_key and tombstones.keep_for_touches(record)
         # The node of an abandoned value may be running, and restores it only after a long absence (reaping.py).
         member = self._slots.by_kind[Kind.MEMBER].get(record.origin.node_id)
         if is_early and lease.node_bound and (member is None or member.origin <= record.origin):

@@ -11,7 +11,7 @@ from itertools import batched
 from pathlib import Path
 
 from gossip_grpc.core.model.changes import Area, StoredRecord
-from gossip_grpc.core.model.records import Kind, Record
+from gossip_grpc.core.model.records import Kind, make_record
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.checksums import record_checksums
 from gossip_grpc.node.storage.record_rows import BATCH_SIZE, used_columns
@@ -55,4 +55,5 @@ def without_superseded_value(stored: StoredRecord) -> StoredRecord:
     if stored.area is Area.SLOT or old.kind is not Kind.REGISTER or old.content is None:
         return stored
     content = "" if old.lease is None else old.lease._replace(value="")
-    return stored._replace(record=Record(old.kind, old.slot, old.origin, old.sequence, old.clock, content))
+    emptied = make_record(old.kind, old.slot, old.origin, old.sequence, old.clock, content, old.lineage)
+    return stored._replace(record=emptied)

@@ -6,6 +6,7 @@ from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
 from gossip_grpc.core.model.limits import LOCK_PREFIX, Limits
 from gossip_grpc.core.replica.capacity import BYTE_RESERVES, ProcessMemory
 from gossip_grpc.core.replica.usage import DataType
+from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError
 from tests.core.test_eviction import MIB, fill
 from tests.core.test_short_lived import run_until, start
@@ -95,3 +96,12 @@ def test_a_process_at_its_limit_resets_no_counter():
         engine.writes.reset("counter", 0.0)
     engine.writes.capacity.watch_process(lambda: ProcessMemory(90, 100))
     assert engine.writes.reset("counter", 0.0)
+
+
+@pytest.mark.parametrize("limits", [Limits(max_data_bytes=MIB), Limits(max_records=2_000)])
+def test_a_batch_that_repeats_a_key_is_credited_with_its_old_value_once(limits):
+    engine = start(limits=limits)
+    engine.writes.put("pad", bytes(MIB // 2), 0.0)
+    batch = [*[PutEntry("pad", "")] * 3, PutEntry("new", bytes(MIB // 2)), PutEntry("pad", bytes(MIB // 2))]
+    with pytest.raises(LimitError):
+        engine.writes.put_many(batch, 0.0)

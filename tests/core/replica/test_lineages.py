@@ -89,7 +89,6 @@ def test_a_touch_only_extends():
 
 def test_a_delete_of_an_expired_key_beats_a_touch_that_is_still_on_its_way():
     one, other = two_engines(ttl=500)
-    one.writes.touch("k", 600, 0.0)
     other.writes.touch("k", 60_000, 0.0)
     run_until(one, 0.9)
     assert one.writes.delete("k", 0.9)
@@ -123,7 +122,7 @@ def test_a_conditional_write_of_a_site_loses_to_a_delete_beyond_a_partition():
 
 @pytest.mark.parametrize("absence", [("cut n1 n2 | n3", "heal"), ("pause n3", "resume n3")])
 def test_a_node_at_which_a_session_expires_during_its_absence_does_not_end_it(absence):
-    touches = "every 10s from 2s to 200s n1 touch k 30s", "at 1s n1 put k v ttl=30s", "at 1s n1 put other v ttl=30s"
+    touches = "every 10s from 10s to 200s n1 touch k 30s", "at 1s n1 put k v ttl=30s", "at 1s n1 put other v ttl=30s"
     cluster = Cluster("cluster 3", *touches, f"at 5s {absence[0]}", f"at 150s {absence[1]}")
     cluster.run_until(200)
     assert [read(host.store) for host in cluster.live_hosts()] == ["v"] * 3

@@ -56,3 +56,16 @@ async def test_no_backup_has_a_value_that_another_node_has_deleted(tmp_path: Pat
         backups.restore(backup, tmp_path / f"restored-{name}")
         async with Node(config(name, data_dir=str(tmp_path / f"restored-{name}"), bootstrap_window=0)) as node:
             assert await node.kv.get("expiring", default=None) is None
+
+
+async def test_an_emptied_record_of_a_backup_keeps_its_rank(tmp_path: Path) -> None:
+    async with Node(config("a")) as node:
+        await node.kv.put("session", "0", ttl=1800)
+        await node.kv.update("session", lambda value: value + 1, default=0)
+        await node.kv.touch("session", ttl=2000)
+        store = node.engine.store
+        backup = backups.write_snapshot("default", store.snapshot()(), store.wall_offset).move_into(tmp_path)
+    backups.restore(backup, tmp_path / "restored")
+    async with Node(config("a", data_dir=str(tmp_path / "restored"))) as node:
+        await node.kv.update("session", lambda value: value + 1, default=0)
+        assert (await node.kv.get("session")).value == "2"
