@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossip_grpc.core.conditions import lock_log, lock_table
+from gossip_grpc.core.conditions import groups, lock_log, lock_table
 from gossip_grpc.core.conditions.changes import Change, Outcome
 from gossip_grpc.core.conditions.locks import (
     Hold,
@@ -99,6 +99,15 @@ def test_a_successor_reads_the_holds_in_slices_and_each_lock_at_its_first_use(wo
     assert renew(world, {"job7": holds["job7"]}, successor).failed_tokens == []
     world.run_until(world.now + 4.5)
     assert [name for name in names if list_records(world, name, successor)] == ["job7"]
+
+
+def test_large_renewals_are_decided_one_after_another(world):
+    acquire(world, "me", settles=False)
+    change = Change([], [], [], renewals=(["job"] * groups.MAX_GROUP_RENEWALS, [1] * groups.MAX_GROUP_RENEWALS))
+    first, second = (decide(world, "n1", change) for _ in range(2))
+    wait_until(world, lambda: first.outcome is not Outcome.UNDECIDED)
+    assert second.outcome is Outcome.UNDECIDED
+    wait_until(world, lambda: second.outcome is Outcome.CONFIRMED, 0.1)
 
 
 def test_a_wall_clock_that_hides_a_place_does_not_free_it(world):
