@@ -19,6 +19,9 @@ TTL_CLAIM, RECONNECT_CLAIM = "time to live", "reconnect"
 
 TIMED_CLAIMS = TTL_CLAIM, RECONNECT_CLAIM
 
+MAX_MORE_HOLDS = 8
+"""The holds of locks in a record, besides the newest one."""
+
 
 class InstanceClaim(NamedTuple):
     """One holder's definition of an instance.
@@ -50,7 +53,7 @@ class InstanceClaim(NamedTuple):
 
     @property
     def rank(self) -> tuple[bool, float]:
-        """Orders claims by precedence. A former leader that shares an address must not hide its successor."""
+        """Orders claims by precedence. One that depends on no lock comes first, and then the newest hold."""
         return not self.is_draining, self.instance.hold.token or math.inf
 
 
@@ -142,6 +145,10 @@ class LocalInstance:
         stored.stored_holders.extend(merge.list_holders(stamps))
         latest = max(stamps.values())  # stands for the holders that do not fit
         stored.stored_stamps.update({one: stamps.get(one, latest) for one in stored.stored_holders})
+        if stored.HasField("hold"):  # then all these claims have one
+            more = {(one.instance.hold.token, one.instance.hold.name) for one in serving or claims}
+            for token, name in sorted(more - {(stored.hold.token, stored.hold.name)})[-MAX_MORE_HOLDS:]:
+                stored.stored_more_holds.add(name=name, token=token)
         stored.stored_is_local, stored.stored_is_checked = self.is_local, self.is_checked
         stored.stored_first_incarnation = first_incarnation
         stored.stored_is_unattended = self.phase is Phase.RESTORED

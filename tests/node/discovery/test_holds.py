@@ -71,6 +71,27 @@ async def test_a_former_primary_does_not_hide_its_successor_at_the_same_address(
             assert [ports(await node.resolve("db")) for node in nodes] == [[1], [1]]
 
 
+async def test_each_holder_of_a_semaphore_is_listed_until_its_own_hold_ends():
+    async with cluster(1) as (a,), a.lock("pool", limit=2) as first, contextlib.AsyncExitStack() as stack:
+        async with a.lock("pool", limit=2) as second:
+            await stack.enter_async_context(register(a, 1, first))
+            await stack.enter_async_context(register(a, 2, second))
+            watch = await stack.enter_async_context(a.watch_service("db"))
+            assert ports(await watch.read(DEADLINE)) == [1, 2]
+        assert ports(await watch.read(DEADLINE)) == [1]
+
+
+async def test_an_instance_with_several_holds_is_listed_until_the_last_one_ends():
+    async with cluster(1) as (a,), contextlib.AsyncExitStack() as stack:
+        async with a.lock("first") as first:
+            async with a.lock("second") as second:
+                await stack.enter_async_context(register(a, 1, first))
+                await stack.enter_async_context(register(a, 1, second))
+            watch = await stack.enter_async_context(a.watch_service("db"))
+            assert ports(await watch.read(DEADLINE)) == [1]
+        assert ports(await watch.read(DEADLINE)) == []
+
+
 async def test_the_instance_can_drain():
     async with cluster(1) as (a,), a.lock("primary") as hold, register(a, 1, hold) as registration:
         await registration.drain(0)

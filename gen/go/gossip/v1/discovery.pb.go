@@ -249,6 +249,8 @@ type Instance struct {
 	// Only in stored records: the health of an instance with a `hold`. Its `health` is unset, so that release 0.12.0, which
 	// would list it beyond the hold, takes the record for invalid.
 	StoredHealth InstanceHealth `protobuf:"varint,37,opt,name=stored_health,json=storedHealth,proto3,enum=gossip.v1.InstanceHealth" json:"stored_health,omitempty"`
+	// Only in stored records: the holds of further registrations, each of which also keeps the instance listed. At most 8.
+	StoredMoreHolds []*InstanceHold `protobuf:"bytes,39,rep,name=stored_more_holds,json=storedMoreHolds,proto3" json:"stored_more_holds,omitempty"`
 	// Only in stored records: the node's services file lists the instance, so it cannot be deregistered.
 	StoredIsFromFile bool `protobuf:"varint,38,opt,name=stored_is_from_file,json=storedIsFromFile,proto3" json:"stored_is_from_file,omitempty"`
 	unknownFields    protoimpl.UnknownFields
@@ -430,6 +432,13 @@ func (x *Instance) GetStoredHealth() InstanceHealth {
 		return x.StoredHealth
 	}
 	return InstanceHealth_INSTANCE_HEALTH_UNSPECIFIED
+}
+
+func (x *Instance) GetStoredMoreHolds() []*InstanceHold {
+	if x != nil {
+		return x.StoredMoreHolds
+	}
+	return nil
 }
 
 func (x *Instance) GetStoredIsFromFile() bool {
@@ -2574,7 +2583,7 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xf2\a\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xb7\b\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2598,7 +2607,8 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x14stored_is_in_process\x18\" \x01(\bR\x11storedIsInProcess\x12J\n" +
 	"\rstored_stamps\x18# \x03(\v2%.gossip.v1.Instance.StoredStampsEntryR\fstoredStamps\x128\n" +
 	"\x18stored_first_incarnation\x18$ \x01(\x04R\x16storedFirstIncarnation\x12>\n" +
-	"\rstored_health\x18% \x01(\x0e2\x19.gossip.v1.InstanceHealthR\fstoredHealth\x12-\n" +
+	"\rstored_health\x18% \x01(\x0e2\x19.gossip.v1.InstanceHealthR\fstoredHealth\x12C\n" +
+	"\x11stored_more_holds\x18' \x03(\v2\x17.gossip.v1.InstanceHoldR\x0fstoredMoreHolds\x12-\n" +
 	"\x13stored_is_from_file\x18& \x01(\bR\x10storedIsFromFile\x1a?\n" +
 	"\x11StoredStampsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
@@ -2864,72 +2874,73 @@ var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	8,  // 5: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
 	31, // 6: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
 	0,  // 7: gossip.v1.Instance.stored_health:type_name -> gossip.v1.InstanceHealth
-	32, // 8: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
-	35, // 9: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
-	6,  // 10: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
-	34, // 11: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	34, // 12: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	8,  // 13: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	10, // 14: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	4,  // 15: gossip.v1.Registration.hold:type_name -> gossip.v1.InstanceHold
-	9,  // 16: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	3,  // 17: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	36, // 18: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	37, // 19: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
-	9,  // 20: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	34, // 21: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	36, // 22: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	3,  // 23: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	36, // 24: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	36, // 25: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	36, // 26: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	36, // 27: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	2,  // 28: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	36, // 29: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	36, // 30: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	3,  // 31: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	37, // 32: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	36, // 33: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	3,  // 34: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	37, // 35: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 36: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	33, // 37: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	36, // 38: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	3,  // 39: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	37, // 40: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	36, // 41: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
-	6,  // 42: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
-	36, // 43: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
-	36, // 44: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
-	36, // 45: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
-	36, // 46: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
-	6,  // 47: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
-	37, // 48: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
-	11, // 49: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	13, // 50: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	15, // 51: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	17, // 52: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	19, // 53: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	21, // 54: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	23, // 55: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	25, // 56: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
-	27, // 57: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
-	29, // 58: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
-	12, // 59: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	14, // 60: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	16, // 61: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	18, // 62: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	20, // 63: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	22, // 64: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	24, // 65: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	26, // 66: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
-	28, // 67: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
-	30, // 68: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
-	59, // [59:69] is the sub-list for method output_type
-	49, // [49:59] is the sub-list for method input_type
-	49, // [49:49] is the sub-list for extension type_name
-	49, // [49:49] is the sub-list for extension extendee
-	0,  // [0:49] is the sub-list for field type_name
+	4,  // 8: gossip.v1.Instance.stored_more_holds:type_name -> gossip.v1.InstanceHold
+	32, // 9: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
+	35, // 10: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
+	6,  // 11: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
+	34, // 12: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	34, // 13: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	8,  // 14: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	10, // 15: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	4,  // 16: gossip.v1.Registration.hold:type_name -> gossip.v1.InstanceHold
+	9,  // 17: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	3,  // 18: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	36, // 19: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	37, // 20: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
+	9,  // 21: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	34, // 22: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	36, // 23: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	3,  // 24: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	36, // 25: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	36, // 26: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	36, // 27: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	36, // 28: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	2,  // 29: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	36, // 30: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	36, // 31: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	3,  // 32: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	37, // 33: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	36, // 34: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	3,  // 35: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	37, // 36: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	3,  // 37: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	33, // 38: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	36, // 39: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	3,  // 40: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	37, // 41: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	36, // 42: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
+	6,  // 43: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
+	36, // 44: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
+	36, // 45: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
+	36, // 46: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
+	36, // 47: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
+	6,  // 48: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
+	37, // 49: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
+	11, // 50: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	13, // 51: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	15, // 52: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	17, // 53: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	19, // 54: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	21, // 55: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	23, // 56: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	25, // 57: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	27, // 58: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	29, // 59: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
+	12, // 60: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	14, // 61: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	16, // 62: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	18, // 63: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	20, // 64: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	22, // 65: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	24, // 66: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	26, // 67: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	28, // 68: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	30, // 69: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
+	60, // [60:70] is the sub-list for method output_type
+	50, // [50:60] is the sub-list for method input_type
+	50, // [50:50] is the sub-list for extension type_name
+	50, // [50:50] is the sub-list for extension extendee
+	0,  // [0:50] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }

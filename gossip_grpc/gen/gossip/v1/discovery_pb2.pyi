@@ -165,6 +165,7 @@ class Instance(_message.Message):
     STORED_STAMPS_FIELD_NUMBER: _builtins.int
     STORED_FIRST_INCARNATION_FIELD_NUMBER: _builtins.int
     STORED_HEALTH_FIELD_NUMBER: _builtins.int
+    STORED_MORE_HOLDS_FIELD_NUMBER: _builtins.int
     STORED_IS_FROM_FILE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service."""
@@ -232,6 +233,10 @@ class Instance(_message.Message):
         the clock of the record.
         """
 
+    @_builtins.property
+    def stored_more_holds(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceHold]:
+        """Only in stored records: the holds of further registrations, each of which also keeps the instance listed. At most 8."""
+
     def __init__(
         self,
         *,
@@ -256,11 +261,12 @@ class Instance(_message.Message):
         stored_stamps: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         stored_first_incarnation: _builtins.int = ...,
         stored_health: Global___InstanceHealth.ValueType = ...,
+        stored_more_holds: _abc.Iterable[Global___InstanceHold] | None = ...,
         stored_is_from_file: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_from_file", b"stored_is_from_file", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_from_file", b"stored_is_from_file", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_more_holds", b"stored_more_holds", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
