@@ -1,12 +1,16 @@
 """The web UI shows who holds which lock, and changes keys in a cluster without voters."""
 
+import asyncio
 import contextlib
+from datetime import datetime
 
 import pytest
 
 from gossip_grpc import AsyncClient, Node
+from gossip_grpc.process.security.access import Role, format_entry
 from tests.node.web.test_page_edits import answer, click, open_dialog, wait_closed
-from tests.node.web.test_page_results import expect_result
+from tests.node.web.test_page_results import TOKEN, expect_result, sign_in
+from tests.stock_clients.operations import replace_file
 from tests.support.nodes import agree, config
 
 pytestmark = pytest.mark.long
@@ -20,16 +24,43 @@ async def test_the_locks_are_listed_with_their_holders_until_they_end(page, node
         async with client.lock("leader", value="<b>10.0.0.7:8080</b>") as hold:
             leader = page.get_by_role("row").filter(has_text="leader")
             await page.get_by_text("2 locks").wait_for()
-            name, holder, *rest = await leader.locator("th, td").all_inner_texts()
-            assert (name, "billing" in holder, rest) == (
-                "leader",
-                True,
-                ["<b>10.0.0.7:8080</b>", str(hold.token), "15 s"],
-            )
+            name, holder, value, _, *rest = await leader.locator("th, td").all_inner_texts()
+            assert (name, "billing" in holder, value) == ("leader", True, "<b>10.0.0.7:8080</b>")
+            assert rest == ["0 waiting", str(hold.token), "15 s"]
         await leader.wait_for(state="detached")
         await page.get_by_role("row").filter(has_text="jobs/report").get_by_text("an embedded node").wait_for()
         await page.get_by_role("searchbox").fill("other/")
         await page.get_by_text("No lock begins with “other/”.").wait_for()
+
+
+async def test_a_semaphore_shows_each_holder_with_its_start_and_the_waiters(page, node):
+    async with node.lock("jobs", limit=2), node.lock("jobs", limit=2):
+        waiter = asyncio.create_task(node.lock("jobs", limit=2).__aenter__())
+        await page.goto(f"http://{node.http_address}/#locks")
+        await page.get_by_text("2 holders").wait_for()
+        row = page.get_by_role("row").filter(has_text="place 1, limit 2")
+        await row.get_by_text("1 waiting").wait_for()
+        since = datetime.fromisoformat(await row.locator("time").get_attribute("datetime"))
+        assert since.timestamp() == pytest.approx((await node.locks())[1].acquired_at, abs=0.01)
+        waiter.cancel()
+        await asyncio.wait([waiter])
+
+
+async def test_a_phone_shows_the_whole_holder_and_value(page, node):
+    await page.set_viewport_size({"width": 390, "height": 800})
+    client, value = "billing-worker-eu-west-7", "postgres-primary-0.postgres.databases.svc.cluster.local:5432"
+    async with AsyncClient(node.client_address, client_name=client) as holder, holder.lock("leader", value=value):
+        await page.goto(f"http://{node.http_address}/#locks")
+        await page.get_by_text("1 lock").wait_for()
+        is_cut = "one => one.scrollWidth > one.clientWidth || one.getBoundingClientRect().right > innerWidth"
+        assert [await one.evaluate(is_cut) for one in await page.locator("tbody bdi").all()] == [False] * 3
+
+
+async def test_a_limited_token_is_told_that_it_may_not_see_all_locks(page, tmp_path):
+    access = replace_file(tmp_path / "access", format_entry("flags", TOKEN, Role.READ, {"kv": ["flags/"]}))
+    async with Node(config(access_file=access)) as node, node.lock("leader"):
+        await sign_in(page, f"http://{node.http_address}/#locks", TOKEN)
+        await page.get_by_text("No lock is held. Your token shows only").wait_for()
 
 
 async def test_a_long_list_of_locks_has_pages(page, node):
