@@ -123,6 +123,20 @@ func isForwarded(method string) bool {
 // repeatable allows the retry of a limiter's call, because a hit that counts twice does less harm than a failure.
 type repeatable struct{ grpc.EmptyCallOption }
 
+// beforeAttempt updates a request each time that it is sent.
+type beforeAttempt struct {
+	grpc.EmptyCallOption
+	update func()
+}
+
+func prepareAttempt(options []grpc.CallOption) {
+	for _, option := range options {
+		if hook, ok := option.(*beforeAttempt); ok {
+			hook.update()
+		}
+	}
+}
+
 // failoverConn is the connection behind a client's stubs.
 type failoverConn struct{ *Client }
 
@@ -186,6 +200,7 @@ func (c failoverConn) makeAttempts(ctx context.Context, method string, request, 
 		}
 		var reached peer.Peer // stays empty unless the request was given to a connection
 		l.calls.Add(1)
+		prepareAttempt(options)
 		err = l.conn.Invoke(attempt, method, request, response, append(slices.Clip(options), grpc.Peer(&reached))...)
 		l.calls.Add(-1)
 		cancel()

@@ -6,7 +6,6 @@ import (
 	"crypto/rand"
 	"errors"
 	"iter"
-	"strconv"
 	"sync"
 	"time"
 
@@ -21,13 +20,16 @@ const (
 	// The shares of the TTL for which a hold is valid despite clocks that drift, and after which it is renewed.
 	trustedShare, renewalShare = 0.99, 1.0 / 3
 
-	defaultLockTTL    = 15 * time.Second
-	lockRetryDelay    = 100 * time.Millisecond
-	minRenewalTimeout = 50 * time.Millisecond
-	maxLockPoll       = 10 * time.Second
-	maxHoldSleep      = 250 * time.Millisecond // timers stand still while the machine is suspended
-	maxWithdrawalWait = time.Second            // for the release after a failed Lock, because the process may be about to exit
-	unlimitedWait     = 100 * 365 * 24 * time.Hour
+	defaultLockTTL         = 15 * time.Second
+	lockRetryDelay         = 100 * time.Millisecond
+	minAcquisitionInterval = 250 * time.Millisecond // after an error, or at a node of release 0.12.0, which has no queue
+	maxLockCallWait        = 10 * time.Second
+	maxWithdrawalWait      = time.Second // for the release after a failed Lock, because the process may be about to exit
+	unlimitedWait          = 100 * 365 * 24 * time.Hour
+	maxLockLimit           = 1000
+
+	// The times after the end of a wait by which the last call has ended, and by which the caller has its error.
+	lastCallMargin, withdrawalMargin = 800 * time.Millisecond, 900 * time.Millisecond
 )
 
 // LockOption is an option of Lock.
@@ -37,6 +39,7 @@ type lockOptions struct {
 	ttl   *durationpb.Duration
 	value string
 	wait  *time.Duration
+	limit *int
 }
 
 // WithLockTTL sets for how long the lock outlives a crash of this process: 1 to 60 seconds. The default is 15.
@@ -50,25 +53,28 @@ func WithLockValue(value string) LockOption { return func(o *lockOptions) { o.va
 // WithLockWait limits the wait for another holder, or through an outage. With 0, Lock tries once.
 func WithLockWait(wait time.Duration) LockOption { return func(o *lockOptions) { o.wait = &wait } }
 
+// WithLockLimit makes the lock a semaphore that admits this many holders, from 1 to 1,000. The smallest limit among the
+// caller and the holders applies, so readers can share a lock with 1,000, and a writer has it alone with 1, the default.
+func WithLockLimit(limit int) LockOption { return func(o *lockOptions) { o.limit = &limit } }
+
 // Hold is a held lock, which the client renews until Release.
 type Hold struct {
 	client  *Client
 	granted *gossipv1.Hold
 	ctx     context.Context
 	cancel  context.CancelCauseFunc
-	renewal context.Context // ends with the hold, and not with the caller's context
-	stop    context.CancelFunc
+	ttl     time.Duration
 	release func()
 	mayHold bool // whether a request of Lock may have been granted
 
 	mu         sync.Mutex
-	sentAt     time.Time // of the last request that has succeeded
+	renewedAt  time.Time // the hold is valid for trustedShare of its TTL from then
 	problem    error     // of the last renewal
 	loss       error
 	isReleased bool
 }
 
-// Lock acquires a lock. It waits for another holder, and through an outage, until ctx ends. If the lock is still taken
+// Lock acquires a lock. It waits for its turn, and through an outage, until ctx ends. If the lock is still taken
 // after WithLockWait, the error has the reason LOCK_HELD.
 //
 // Do the work with the hold's Context, and then call Release. The end of ctx does not release the lock, because the work
@@ -82,54 +88,69 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 		return nil, newError(codes.InvalidArgument, "INVALID_ARGUMENT", "the wait is %v; give at least 0, or omit it to wait without a limit", wait)
 	}
 	request := &gossipv1.LockServiceLockRequest{Name: name, Holder: rand.Text(), Ttl: given.ttl, Value: given.value}
-	h := &Hold{client: c}
-	if err := h.acquire(ctx, request, time.Now().Add(wait)); err != nil {
-		if h.mayHold {
-			c.withdrawLock(ctx, request)
+	if limit := given.limit; limit != nil {
+		if *limit < 1 || *limit > maxLockLimit {
+			return nil, newError(codes.InvalidArgument, "INVALID_ARGUMENT", "the limit is %d; give 1 to %d", *limit, maxLockLimit)
+		}
+		request.Limit = uint32(*limit)
+	}
+	h, begunAt := &Hold{client: c}, time.Now()
+	if err := h.acquire(ctx, request, begunAt, wait); err != nil {
+		if h.mayHold && wait > 0 {
+			c.withdrawLock(ctx, request, min(time.Until(begunAt.Add(wait+withdrawalMargin)), maxWithdrawalWait))
+		} else if h.mayHold {
+			c.withdrawLock(ctx, request, maxWithdrawalWait)
 		}
 		return nil, err
 	}
 	h.ctx, h.cancel = context.WithCancelCause(ctx)
-	h.renewal, h.stop = context.WithCancel(context.WithoutCancel(ctx))
-	h.release = sync.OnceFunc(func() { c.unlock(ctx, request, h.Token()) })
-	go h.renew()
-	go h.awaitLoss()
+	stopRenewals := startRenewals(h)
+	h.release = sync.OnceFunc(func() { stopRenewals(); c.unlock(ctx, request, h.Token()) })
 	return h, nil
 }
 
-func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockRequest, giveUpAt time.Time) error {
-	for hasWarned, wasHeld := false, false; ; {
+// acquire follows the steps in lock.proto.
+func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockRequest, begunAt time.Time, wait time.Duration) error {
+	lastResponse := wait + lastCallMargin
+	if wait == 0 {
+		lastResponse = callTimeout
+	}
+	for hasWarned := false; ; {
 		sentAt := time.Now()
-		call, cancel := context.WithTimeout(ctx, callTimeout)
-		response, err := h.client.Locks.Lock(call, request)
+		waitEnd := min(wait, sentAt.Sub(begunAt)+maxLockCallWait)
+		updateTimes := func() { // a waiter that moves to another node keeps its turn only with its present age
+			age := time.Since(begunAt)
+			request.Age, request.Wait, request.KeepPlace = durationpb.New(age.Truncate(time.Millisecond)), nil, waitEnd < wait
+			if age < waitEnd {
+				request.Wait = durationpb.New((waitEnd - age).Truncate(time.Millisecond) + time.Millisecond)
+			}
+		}
+		call, cancel := context.WithDeadline(ctx, begunAt.Add(min(waitEnd+callTimeout, lastResponse)))
+		response, err := h.client.Locks.Lock(call, request, &beforeAttempt{update: updateTimes})
 		cancel()
 		h.mayHold = h.mayHold || err == nil || MayHaveTakenEffect(err)
 		if err == nil {
-			if h.granted, h.sentAt = response.Hold, sentAt; h.timeLeft() > h.share(renewalShare) {
+			h.granted, h.ttl = response.Hold, response.Hold.GetTtl().AsDuration()
+			h.renewedAt = sentAt.Add(share(response.Waited.AsDuration(), trustedShare))
+			if timeLeft(h.renewedAt, h.ttl) > share(h.ttl, renewalShare) {
 				return nil
-			} else if time.Since(giveUpAt) >= callTimeout {
+			} else if time.Since(begunAt) >= lastResponse {
 				return newError(codes.DeadlineExceeded, "", "the site grants the lock %q too slowly for its TTL; raise the TTL", request.Name)
 			}
 			continue // a slow grant is repeated, which renews it
 		}
-		if left := time.Until(giveUpAt); Reason(err) == "LOCK_HELD" && left > 0 {
-			token, _ := strconv.ParseUint(findErrorInfo(err).Metadata["token"], 10, 64)
-			var seen *gossipv1.Hold
-			if seen, err = h.client.awaitLockChange(ctx, request.Name, token, left); err == nil {
-				if wasHeld && seen.GetToken() != token && time.Since(sentAt) < lockRetryDelay {
-					sleep(ctx, lockRetryDelay) // this node and the deciding member may disagree on the end of the hold
-				}
-				wasHeld = true
-				continue
-			}
-		}
-		if ctx.Err() != nil || !isOutage(err) || !time.Now().Before(giveUpAt) {
+		isHeld, left := Reason(err) == "LOCK_HELD", wait-time.Since(begunAt)
+		if ctx.Err() != nil || !isHeld && !isOutage(err) || left <= 0 {
 			return err
 		}
-		if !hasWarned {
+		if !isHeld && !hasWarned {
 			h.client.config.Logger.Warn("gossip: still trying to acquire a lock", "name", request.Name, "error", err)
+			hasWarned = true
 		}
-		if hasWarned = true; !sleep(ctx, lockRetryDelay) {
+		if !sleep(ctx, min(minAcquisitionInterval-time.Since(sentAt), left)) {
+			if isHeld {
+				return withEffect(status.FromContextError(ctx.Err()).Err(), h.mayHold)
+			}
 			return err
 		}
 	}
@@ -137,6 +158,14 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 
 // Token returns the fencing token, which is greater than that of every earlier hold.
 func (h *Hold) Token() uint64 { return h.granted.Token }
+
+// Place returns which of a semaphore's places the hold has, from 0. The tokens of one place fence each other.
+func (h *Hold) Place() int { return int(h.granted.Place) }
+
+// InstanceHold returns the Hold of a Registration, whose instance is then listed only while this hold lasts.
+func (h *Hold) InstanceHold() *gossipv1.InstanceHold {
+	return &gossipv1.InstanceHold{Name: h.granted.Name, Token: h.Token()}
+}
 
 // Context ends before anyone else can acquire the lock: after a loss, whose context.Cause has the reason LOCK_LOST, and at
 // Release. It also ends with the context of Lock. A process can be paused just after it has looked, so pass the hold to
@@ -161,19 +190,18 @@ func (h *Hold) Release() error {
 	loss := h.loss
 	h.mu.Unlock()
 	h.cancel(nil)
-	h.stop()
 	h.release()
 	return loss
 }
 
 // withdrawLock releases what a failed Lock may have been granted.
-func (c *Client) withdrawLock(ctx context.Context, acquired *gossipv1.LockServiceLockRequest) {
+func (c *Client) withdrawLock(ctx context.Context, acquired *gossipv1.LockServiceLockRequest, maxWait time.Duration) {
 	waiting, stopWaiting := context.WithCancel(context.Background())
 	go func() {
 		defer stopWaiting()
 		c.unlock(ctx, acquired, 0)
 	}()
-	sleep(waiting, maxWithdrawalWait)
+	sleep(waiting, maxWait)
 }
 
 // unlock returns after its first attempt, even if ctx has ended. It repeats a failed one for as long as the hold could last.
@@ -195,13 +223,13 @@ func (c *Client) unlock(ctx context.Context, acquired *gossipv1.LockServiceLockR
 	}
 }
 
-func (h *Hold) share(ofTTL float64) time.Duration {
-	return time.Duration(ofTTL * float64(h.granted.Ttl.AsDuration()))
+func share(whole time.Duration, part float64) time.Duration {
+	return time.Duration(part * float64(whole))
 }
 
 // timeLeft also asks the wall clock, because the monotonic one does not count a suspend. That can only shorten a hold.
-func (h *Hold) timeLeft() time.Duration {
-	return h.share(trustedShare) - max(time.Since(h.sentAt), time.Since(h.sentAt.Round(0)))
+func timeLeft(renewedAt time.Time, ttl time.Duration) time.Duration {
+	return share(ttl, trustedShare) - max(time.Since(renewedAt), time.Since(renewedAt.Round(0)))
 }
 
 // check returns for how long the hold is certainly valid, and signals a loss. Once it has returned 0, it always does.
@@ -211,7 +239,7 @@ func (h *Hold) check() time.Duration {
 		h.mu.Unlock()
 		return 0
 	}
-	left := h.timeLeft()
+	left := timeLeft(h.renewedAt, h.ttl)
 	if h.loss == nil && (left <= 0 || Reason(h.problem) == "LOCK_LOST" || h.client.ctx.Err() != nil) {
 		cause := cmp.Or(context.Cause(h.client.ctx), h.problem, errors.New("this process was paused, or its renewal got no response"))
 		// Callers return this error for all the work under the hold, so it must not deny that work's writes.
@@ -223,41 +251,21 @@ func (h *Hold) check() time.Duration {
 		return left
 	}
 	h.cancel(loss)
-	h.stop()
 	return 0
 }
 
-func (h *Hold) awaitLoss() {
-	for left := h.check(); left > 0; left = h.check() {
-		sleep(h.renewal, min(left, maxHoldSleep))
+func (h *Hold) recordRenewal(sentAt time.Time, err error) {
+	h.mu.Lock()
+	if h.problem = err; err == nil && timeLeft(h.renewedAt, h.ttl) > 0 {
+		h.renewedAt = sentAt
 	}
-}
-
-// renew retries any error until the hold ends.
-func (h *Hold) renew() {
-	request := &gossipv1.LockServiceLockRequest{Name: h.granted.Name, Token: h.Token()}
-	for left := h.check(); left > 0; left = h.check() {
-		if pause := left - h.share(trustedShare-renewalShare); pause > 0 {
-			sleep(h.renewal, min(pause, maxHoldSleep))
-			continue
-		}
-		sentAt := time.Now()
-		call, cancel := context.WithTimeout(h.renewal, max(min(left/2, callTimeout), minRenewalTimeout))
-		_, err := h.client.Locks.Lock(call, request)
-		cancel()
-		h.mu.Lock()
-		if h.problem = err; err == nil && h.timeLeft() > 0 {
-			h.sentAt = sentAt
-		}
-		h.mu.Unlock()
-		if err != nil && h.check() > 0 {
-			sleep(h.renewal, lockRetryDelay)
-		}
-	}
+	h.mu.Unlock()
+	h.check()
 }
 
 // WatchLock yields the holds of a lock, such as the leaders of a service: the present one, and then each change. Nil means
-// that the lock is free. It shows what the connected node knows, and may skip a hold that ends at once.
+// that the lock is free. It shows what the connected node knows, and may skip a hold that ends at once. Of a semaphore it
+// shows the newest hold.
 //
 // The sequence ends with ctx, or after an error that a retry cannot fix. It waits out any outage.
 func (c *Client) WatchLock(ctx context.Context, name string) iter.Seq2[*gossipv1.Hold, error] {
@@ -273,7 +281,7 @@ func (c *Client) WatchLock(ctx context.Context, name string) iter.Seq2[*gossipv1
 				yield(nil, err)
 				return
 			case wait == 0 || found.GetToken() != token:
-				if token, wait = found.GetToken(), maxLockPoll; !yield(found, nil) {
+				if token, wait = found.GetToken(), maxLockCallWait; !yield(found, nil) {
 					return
 				}
 			}
@@ -284,8 +292,8 @@ func (c *Client) WatchLock(ctx context.Context, name string) iter.Seq2[*gossipv1
 // awaitLockChange returns a lock's hold once it no longer has this token, or after some time.
 func (c *Client) awaitLockChange(ctx context.Context, name string, token uint64, wait time.Duration) (*gossipv1.Hold, error) {
 	request := &gossipv1.LockServiceGetLockRequest{Name: name, AfterToken: token}
-	if wait = min(wait, maxLockPoll); wait > 0 {
-		request.Wait = durationpb.New(max(wait, time.Millisecond))
+	if wait > 0 {
+		request.Wait = durationpb.New(wait)
 	}
 	ctx, cancel := context.WithTimeout(ctx, wait+callTimeout)
 	defer cancel()

@@ -7,10 +7,12 @@ import (
 	"errors"
 	"fmt"
 	"io"
+	"iter"
 	"sync"
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
@@ -22,6 +24,7 @@ const (
 )
 
 // Registration describes an instance of a service. Service and Port are required, and Address is behind a proxy.
+// With Hold, from Hold.InstanceHold, the instance is listed only while that hold of a lock lasts.
 type Registration = gossipv1.Registration
 
 // Register registers an instance, and keeps it registered until ctx ends, the client is closed, or another client
@@ -136,6 +139,25 @@ func (h *holder) buildRequest() *gossipv1.DiscoveryServiceHoldRequest {
 	return request
 }
 
+// holdAt opens a Hold call. A node of release 0.12.0 would ignore a lock's hold, so it is made to list nothing.
+func holdAt(ctx context.Context, l *link, request *gossipv1.DiscoveryServiceHoldRequest) iter.Seq2[*gossipv1.DiscoveryServiceHoldResponse, error] {
+	if request.Registration.Hold != nil && !request.Registration.Draining {
+		request = proto.CloneOf(request)
+		request.Registration.Draining, request.Registration.ServesUnderHold = true, true
+	}
+	return func(yield func(*gossipv1.DiscoveryServiceHoldResponse, error) bool) {
+		for response, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
+			found := response.GetInstance()
+			if request.Registration.ServesUnderHold && found.GetHealth() == gossipv1.InstanceHealth_INSTANCE_HEALTH_DRAINING && found.Hold == nil {
+				err = newError(codes.FailedPrecondition, "INCOMPATIBLE_PROTOCOL", "the node %s runs a release that cannot bind an instance to a hold; upgrade it", found.NodeId)
+			}
+			if !yield(response, err) || err != nil {
+				return
+			}
+		}
+	}
+}
+
 // hold holds the registration at one node, and returns nil if it was deregistered.
 func (h *holder) hold(ctx context.Context, l *link, request *gossipv1.DiscoveryServiceHoldRequest, onResponse func()) error {
 	outdated := h.draining.Done()
@@ -155,7 +177,7 @@ func (h *holder) hold(ctx context.Context, l *link, request *gossipv1.DiscoveryS
 	results := make(chan error)
 	go func() {
 		defer func() { cancel(); h.open.Delete(ctx); l.holds.Add(-1) }()
-		for response, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
+		for response, err := range holdAt(ctx, l, request) {
 			select {
 			case results <- err:
 				h.guard.onResponse(response.GetSync())

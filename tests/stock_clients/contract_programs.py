@@ -20,7 +20,8 @@ the program adds no retries. The responses are:
     keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload|publish -> written, REASON|confirmed, ...
     gaps TOPIC -> gap
 
-    hold GATE NAME TTL WAIT|- VALUE -> held TOKEN, [lost], released     holds GATE -> true|false
+    hold GATE NAME TTL WAIT|- VALUE LIMIT -> held TOKEN PLACE, [lost], released
+    holds GATE -> true|false                                            lead GATE SERVICE
     fenced GATE KEY VALUE                                               leader NAME -> [TOKEN VALUE]
     read local|linearizable KEY... -> KEY=[VALUE]...                    confirm KEY -> [VALUE]
     rename GATE KEY NEW_KEY -> read, written                            claim KEY VALUE -> VALUE
@@ -34,7 +35,8 @@ The verbs of the second group are streams. `sell` is one caller that twice write
 and waits for a copy. With a receipt, it reads the key before that wait.
 
 `hold`, `rename` and `linger` are streams that await `proceed GATE`: before the release, between a read and its
-transaction, and in the first call of an update's function. `fenced` writes under that hold. `confirm` is a linearizable
+transaction, and in the first call of an update's function. `fenced` writes under that hold. `lead` registers an
+instance under it. `confirm` is a linearizable
 `get`. `claim` creates a key with a TTL, and then adds `!` on the condition of the returned entry. `abandon` cancels
 its acquisition at `proceed GATE`.
 """

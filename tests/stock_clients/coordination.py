@@ -1,6 +1,7 @@
 """The libraries' contract for locks and transactions. `make clients` runs this file."""
 
 import asyncio
+import contextlib
 import itertools
 import os
 import re
@@ -21,7 +22,9 @@ from tests.stock_clients.operations import expect_last, open_streams
 from tests.stock_clients.shops import ROOT
 from tests.support.networks import eventually
 from tests.support.nodes import config, until
-from tests.support.processes import DEADLINE, settle
+from tests.support.ports import closed_port
+from tests.support.processes import DEADLINE, NodeProcess, settle
+from tests.support.releases import unpack
 
 TTL = 3
 SIGNAL_DELAY = 0.5
@@ -49,6 +52,10 @@ class Task:
     def token(self):
         return int(self.responses[0].words[1])
 
+    @property
+    def place(self):
+        return int(self.responses[0].words[2])
+
     async def expect(self, *events):
         await until(lambda: len(self.responses) >= len(events) or self.events != list(events[: len(self.events)]))
         assert self.events == list(events), self
@@ -60,9 +67,9 @@ class Task:
         await self.expect(*before, event)
 
 
-def request_lock(program, name=None, *, ttl=TTL, wait="-", value="''"):
+def request_lock(program, name=None, *, ttl=TTL, wait="-", value="''", limit=1):
     """By default, each program has a lock of its own."""
-    return Task(program, "hold", program if name is None else name, ttl, wait, value)
+    return Task(program, "hold", program if name is None else name, ttl, wait, value, limit)
 
 
 async def acquire_each(programs, **options):
@@ -89,29 +96,144 @@ def calls(monkeypatch):
 
     async def count(self, request, context):
         counts.update(field.name for field, _ in request.ListFields())
+        counts["acquisition"] += bool(request.lock.holder)
         return await decide(self, request, context)
 
     monkeypatch.setattr(ConditionalWrites, "decide", count)
     return counts
 
 
-async def test_one_waiter_at_a_time_takes_over_with_a_greater_token(node, connect, calls):
-    programs = await connect(node.client_address)
-    waiting, tokens = [request_lock(program, "job", ttl=60) for program in programs * 3], []
+async def wait_for_waiters(node, name, count):
+    async def has_count():
+        return [hold.waiters for hold in await node.locks(name)][:1] == [count]
+
+    await eventually(has_count, lambda: f"{name} has not got {count} waiters")
+
+
+async def test_waiters_take_over_in_the_order_of_their_arrival_without_polling(node, connect, calls):
+    programs, waiting, tokens, begun_at = await connect(node.client_address), [], [], time.monotonic()
+    async with node.lock("job", ttl=60):
+        for program in programs * 3:
+            waiting.append(request_lock(program, "job", ttl=60))
+            await wait_for_waiters(node, "job", len(waiting))
     while waiting:
-        await until(lambda: any(task.responses for task in waiting))
-        await asyncio.sleep(0.3)  # a second holder would show up meanwhile
-        [holder] = [task for task in waiting if task.responses]
-        assert (await node.get_lock("job")).token == holder.token
+        holder = await waiting.pop(0).expect("held")
+        assert ((await node.get_lock("job")).token, [task for task in waiting if task.responses]) == (holder.token, [])
         tokens.append(holder.token)
-        waiting.remove(holder)
-        released_at = time.monotonic()
         await holder.finish("released")
-        await until(lambda: not waiting or any(task.responses for task in waiting))
-        assert time.monotonic() - released_at < 5, "the waiters have slept through a release"
         assert await holder.program.call("holds", holder.gate) == ["false"]
     assert tokens == sorted(set(tokens))
-    assert calls["lock"] <= len(tokens) ** 2, "the waiters poll"
+    assert calls["lock"] <= (len(tokens) + 1) * (1 + (time.monotonic() - begun_at) / 10), "the waiters poll"
+
+
+async def test_a_grant_after_a_wait_longer_than_the_ttl_is_valid_at_once(node, connect, calls):
+    programs = await connect(node.client_address)
+    async with contextlib.AsyncExitStack() as others:
+        for program in programs:
+            await others.enter_async_context(node.lock(program.name, ttl=60))
+        waiters = [request_lock(program) for program in programs]
+        for program in programs:
+            await wait_for_waiters(node, program.name, 1)
+        await asyncio.sleep(TTL)
+        calls.clear()
+    await asyncio.gather(*(waiter.expect("held") for waiter in waiters))
+    assert calls["acquisition"] == 0
+
+
+async def test_a_waiter_whose_call_is_repeated_says_for_how_long_it_has_waited(node, connect, monkeypatch):
+    decide, ages = ConditionalWrites.decide, {}
+
+    async def fail_first_attempt(self, request, context):
+        if request.HasField("lock") and not request.lock.token:
+            ages.setdefault(request.lock.name, []).append(request.lock.age.ToTimedelta().total_seconds())
+            if len(ages[request.lock.name]) == 1:
+                await asyncio.sleep(1)
+                raise NotReadyError("the deciding member has failed", reason=Reason.MEMBER_UNREACHABLE, retry_after=0.1)
+        return await decide(self, request, context)
+
+    monkeypatch.setattr(ConditionalWrites, "decide", fail_first_attempt)
+    await acquire_each(await connect(node.client_address), ttl=60)
+    assert all(second - first >= 1 for first, second in ages.values()), ages
+
+
+async def test_a_semaphore_gives_each_holder_a_place_and_an_exclusive_waiter_is_alone(node, connect):
+    programs = await connect(node.client_address)
+    limit = 2 * len(programs)
+    readers = await acquire_each(programs * 2, name="pool", ttl=60, limit=limit)
+    assert sorted(reader.place for reader in readers) == list(range(limit))
+    for program in programs:
+        await request_lock(program, "pool", wait=0, limit=limit).expect("LOCK_HELD")
+    writer = request_lock(programs[0], "pool", ttl=60)
+    await wait_for_waiters(node, "pool", 1)
+    for reader in readers:
+        assert writer.events == []
+        await reader.program.call("fenced", reader.gate, "key", "value")
+        await reader.finish("released")
+    assert (await writer.expect("held")).place == 0
+
+
+async def test_one_call_renews_all_holds_and_the_loss_of_one_spares_the_others(node, connect, calls):
+    programs, ttl = await connect(node.client_address), 6
+    holds = [request_lock(program, f"{program}/{number}", ttl=ttl) for program in programs for number in range(20)]
+    await asyncio.gather(*(hold.expect("held") for hold in holds))
+    ended = holds[::20]
+    for hold in ended:
+        await node.run(release_lock(f"{hold.program}/0", hold.token))
+    calls.clear()
+    await asyncio.sleep(1.5 * ttl)
+    assert calls["lock"] <= 12 * len(programs)
+    assert [hold.events for hold in holds] == [["held", "lost"] if hold in ended else ["held"] for hold in holds]
+
+
+@pytest.mark.parametrize("fault", [signal.SIGSTOP, signal.SIGKILL], ids=["hung", "killed"])
+async def test_a_wait_is_kept_to_within_a_second_in_an_outage(start_node, connect, fault):
+    node, wait = await start_node("a"), 2
+    programs = await connect(node.client_address)
+    node.process.send_signal(fault)
+    asked_at, tasks = time.monotonic(), [request_lock(program, wait=wait) for program in programs]
+    await until(lambda: all(task.responses for task in tasks))
+    for task in tasks:
+        assert task.responses[0].kind == "error", task
+        assert wait <= task.responses[0].arrived_at - asked_at < wait + 1 + SIGNAL_DELAY, task
+
+
+async def test_locks_work_at_a_node_of_release_0_12_which_lists_no_instance_under_a_hold(connect, stack, tmp_path):
+    unpack("bd8739e7", tmp_path, "gossip_grpc")
+    node = await NodeProcess.start("--node-id", "a", "--in-memory", command=("env", "--chdir", str(tmp_path)))
+    stack.push_async_callback(node.close)
+    programs = await connect(node.client_address)
+    holds = await acquire_each(programs)
+    others = await asyncio.gather(*(request_lock(program, f"other/{program}").expect("held") for program in programs))
+    waiters = [request_lock(program) for program in programs]
+    await asyncio.sleep(2 * TTL)
+    for hold, other, waiter in zip(holds, others, waiters, strict=True):
+        assert (hold.events, other.events, waiter.events) == (["held"], ["held"], [])
+        await hold.finish("released")
+        await waiter.expect("held")
+        refused = await hold.program.attempt("lead", waiter.gate, "db")
+        assert (refused.words[:1], await hold.program.call("resolve", "db")) == (["INCOMPATIBLE_PROTOCOL"], [])
+
+
+async def test_an_instance_is_listed_only_while_its_hold_lasts(node, connect):
+    for hold in await acquire_each(await connect(node.client_address), ttl=60):
+        await hold.program.call("lead", hold.gate, "db")
+        assert await hold.program.call("resolve", "db") == ["192.0.2.7:1"]
+        await hold.finish("released")
+        assert await hold.program.call("resolve", "db") == []
+
+
+async def test_a_watch_keeps_no_former_primary_through_a_restart_of_all_nodes(connect):
+    node = Node(config(client_listen=closed_port()))
+    async with node:
+        await node.wait_ready()
+        programs = await connect(node.client_address)
+        hold = await request_lock(programs[0], ttl=60).expect("held")
+        await hold.program.call("lead", hold.gate, "db")
+        await node.renew("db", 2, address="192.0.2.7")
+        watches = open_streams(programs, "watch", "db")
+        await expect_last(watches, "192.0.2.7:1", "192.0.2.7:2")
+    async with node:
+        await expect_last(watches, "192.0.2.7:2")
 
 
 async def test_a_hold_is_renewed_past_its_ttl_and_a_limited_wait_ends(node, connect, calls):
@@ -315,6 +437,7 @@ async def test_bad_input_fails_at_once_although_the_wait_has_no_limit(node, conn
         ({"name": "n" * 501}, "name"),
         ({"value": "v" * 1025}, "value"),
         ({"wait": -1}, "wait"),
+        *(({"limit": limit}, "limit") for limit in (-1, 1001)),
         *(({"ttl": ttl}, "ttl") for ttl in (0, -1, 0.5, 61)),
     ]
     for program in await connect(node.client_address):

@@ -57,7 +57,7 @@ export async function call<I extends DescMessage, O extends DescMessage>(
   connection: Connection,
   method: Method<I, O>,
   request: MessageInitShape<I>,
-  options: CallOptions & { deadline?: number; staysAtNode?: boolean },
+  options: CallOptions & { deadline?: number; staysAtNode?: boolean; rebuild?: () => MessageInitShape<I> },
 ): Promise<MessageShape<O>> {
   const deadline = options.deadline ?? findDeadline(connection, options);
   const retry = options.staysAtNode ? Retry.NODE_LOCAL : getOption(method, rule).retry;
@@ -72,7 +72,12 @@ export async function call<I extends DescMessage, O extends DescMessage>(
       // A write that cannot be repeated stays at its node, which may still respond.
       const attempt = createScope(scope.signal, canRepeat ? link.retired : undefined);
       try {
-        return await link.call(method, bytes, attempt.signal, deadline);
+        return await link.call(
+          method,
+          options.rebuild ? encode(method, options.rebuild()) : bytes,
+          attempt.signal,
+          deadline,
+        );
       } catch (error) {
         if (!(error instanceof GossipError)) throw error;
         mayHaveTakenEffect ||= error.mayHaveTakenEffect;

@@ -64,6 +64,8 @@ export class InstanceList {
       this.#listed.set(keyOf(instance), instance);
       this.#missing.delete(keyOf(instance));
     }
+    // An instance that depends on the hold of a lock may have a successor.
+    for (const [key, instance] of this.#missing) if (instance.hold) this.#missing.delete(key);
     this.#ranks = response.zoneRanks;
     this.#isConnected = true;
     // A new watch has no earlier list to fill the gaps.

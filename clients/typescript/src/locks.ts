@@ -5,21 +5,29 @@ import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
 import { status } from "@grpc/grpc-js";
 import { call, createTimeoutError } from "./calls.js";
 import type { Connection } from "./connection.js";
-import { GossipError, isTransient } from "./errors.js";
+import { GossipError } from "./errors.js";
 import { LockService, type Hold as WireHold } from "./gen/gossip/v1/lock_pb.js";
+import {
+  isOutage,
+  RENEWAL_SHARE,
+  type Renewable,
+  type Stopwatch,
+  startRenewals,
+  startStopwatch,
+  TRUSTED_SHARE,
+} from "./lock-renewals.js";
 import { checkOptions } from "./options.js";
 import { createScope, pause } from "./waiting.js";
 
-/** The share of the TTL for which a hold is valid despite clocks that drift. */
-const TRUSTED_SHARE = 0.99;
-/** The share of the TTL after which a hold is renewed. */
-const RENEWAL_SHARE = 1 / 3;
 const RETRY_DELAY = 100;
-const MIN_RENEWAL_TIMEOUT = 50;
-/** The most milliseconds that one call waits for a change. */
-const MAX_POLL = 10_000;
-/** The milliseconds after which a wait reads the clock again, because timers stand still while the machine is suspended. */
-const MAX_SLEEP = 250;
+/** The least milliseconds between two calls for a lock: after an error, or at a node of release 0.12.0, which has no queue. */
+const MIN_ACQUISITION_INTERVAL = 250;
+/** The most milliseconds that one call waits. */
+const MAX_CALL_WAIT = 10_000;
+/** The milliseconds after the end of `wait` by which the last call has ended. */
+const LAST_CALL_MARGIN = 800;
+/** The milliseconds after the end of `wait` by which the caller has its error. */
+const WITHDRAWAL_MARGIN = 900;
 /** The milliseconds for which a failed acquisition waits for its release, because the process may be about to exit. */
 const MAX_WITHDRAWAL_WAIT = 1_000;
 
@@ -30,6 +38,11 @@ export interface LockOptions {
   value?: string;
   /** The most milliseconds to wait for another holder, or through an outage. 0 tries once. Default: no limit. */
   wait?: number;
+  /**
+   * How many holders the lock admits, from 1 to 1,000. The smallest limit among the caller and the holders applies, so readers
+   * can share a lock with 1,000, and a writer has it alone with 1. Default: 1.
+   */
+  limit?: number;
   /** Ends the wait, and aborts the hold's signal. The lock stays held until the work has ended. */
   signal?: AbortSignal;
 }
@@ -45,16 +58,12 @@ export interface LockInfo {
 
 /** A lock that this client holds, and renews. */
 export interface Hold extends LockInfo {
+  /** Which of a semaphore's places the hold has, from 0. The tokens of one place fence each other. */
+  readonly place: number;
   /** Aborts before anyone else can acquire the lock. After a loss, its reason is a `GossipError` with `LOCK_LOST`. */
   readonly signal: AbortSignal;
   /** Whether the hold is certainly still valid. Once this is false, it stays false. */
   readonly isHeld: boolean;
-}
-
-/** Returns the milliseconds since now. It also asks the wall clock, because the monotonic one does not count a suspend. */
-function startStopwatch(): () => number {
-  const [monotonic, wall] = [performance.now(), Date.now()];
-  return () => Math.max(performance.now() - monotonic, Date.now() - wall);
 }
 
 /** One attempt to hold a lock. */
@@ -62,6 +71,8 @@ interface Claim {
   readonly name: string;
   readonly holder: string;
   readonly ttl: number;
+  /** Returns the milliseconds since the attempt began. */
+  readonly elapsed: () => number;
   /** Whether a request may have been granted. */
   mayHold: boolean;
 }
@@ -85,48 +96,50 @@ async function unlock(connection: Connection, { name, holder, ttl }: Claim, toke
   });
 }
 
-class RenewedHold implements Hold {
+class RenewedHold implements Hold, Renewable {
   readonly name: string;
   readonly token: number;
   readonly value: string;
+  readonly place: number;
   readonly #connection: Connection;
   readonly #ttl: number;
   readonly #ended = new AbortController();
   readonly #work: AbortController;
-  /** The time since the last request that has succeeded was sent. */
-  #age: () => number;
+  readonly #stopRenewals: () => void;
+  /** The time since the TTL last began. */
+  #age: Stopwatch;
   #problem: GossipError | undefined;
 
-  constructor(connection: Connection, granted: WireHold, age: () => number, signal: AbortSignal | undefined) {
+  constructor(connection: Connection, granted: WireHold, age: Stopwatch, signal: AbortSignal | undefined) {
     ({ name: this.name, token: this.token, value: this.value } = describeHold(granted));
+    this.place = granted.place;
     this.#connection = connection;
     this.#ttl = readTtl(granted);
     this.#age = age;
     this.#work = createScope(signal, this.#ended.signal);
-    void this.#renew();
-    void this.#awaitLoss();
+    this.#stopRenewals = startRenewals(connection, this.#ttl, this);
   }
 
   // Both read the clock, because after a pause of the event loop their caller may run before any timer.
   get signal(): AbortSignal {
-    this.#check();
+    this.check();
     return this.#work.signal;
   }
 
   get isHeld(): boolean {
-    return this.#check() > 0;
+    return this.check() > 0;
   }
 
   /** Ends the hold, and returns the error of an earlier loss. */
   async release(claim: Claim): Promise<GossipError | undefined> {
     const loss = this.isHeld ? undefined : this.#ended.signal.reason;
     this.#ended.abort();
+    this.#stopRenewals();
     await unlock(this.#connection, claim, this.token);
     return loss;
   }
 
-  /** Returns the milliseconds for which the hold is certainly valid, and signals a loss. */
-  #check(): number {
+  check(): number {
     if (this.#ended.signal.aborted) return 0;
     const { closed } = this.#connection;
     const left = TRUSTED_SHARE * this.#ttl - this.#age();
@@ -138,32 +151,9 @@ class RenewedHold implements Hold {
     return 0;
   }
 
-  async #awaitLoss(): Promise<void> {
-    for (let left = this.#check(); left; left = this.#check())
-      await pause(Math.min(left, MAX_SLEEP), this.#ended.signal);
-  }
-
-  /** Retries any error until the hold ends. */
-  async #renew(): Promise<void> {
-    const { signal } = this.#ended;
-    const request = { name: this.name, token: BigInt(this.token) };
-    for (let left = this.#check(); left; left = this.#check()) {
-      const untilRenewal = RENEWAL_SHARE * this.#ttl - this.#age();
-      if (untilRenewal > 0) {
-        await pause(Math.min(untilRenewal, MAX_SLEEP), signal);
-        continue;
-      }
-      const age = startStopwatch();
-      const timeout = Math.max(Math.min(left / 2, this.#connection.settings.timeout), MIN_RENEWAL_TIMEOUT);
-      try {
-        await call(this.#connection, LockService.method.lock, request, { timeout, signal });
-        if (this.isHeld) this.#age = age;
-        this.#problem = undefined;
-      } catch (error) {
-        this.#problem = error as GossipError;
-        if (this.isHeld) await pause(RETRY_DELAY, signal);
-      }
-    }
+  recordRenewal(sinceSent: Stopwatch, error?: GossipError): void {
+    this.#problem = error;
+    if (this.isHeld && !error) this.#age = sinceSent;
   }
 }
 
@@ -175,11 +165,12 @@ export async function runLocked<T>(
   options: LockOptions,
 ): Promise<T> {
   if (typeof work !== "function") throw new TypeError("the work must be a function: lock(name, work, options)");
-  checkOptions(options, "ttl", "value", "wait", "signal");
-  const { ttl = 15_000 } = options;
-  const claim = { name, holder: randomUUID(), ttl, mayHold: false };
+  checkOptions(options, "ttl", "value", "wait", "limit", "signal");
+  const { ttl = 15_000, wait = Infinity } = options;
+  const begunAt = performance.now();
+  const claim = { name, holder: randomUUID(), ttl, elapsed: () => performance.now() - begunAt, mayHold: false };
   const hold = await acquire(connection, claim, options).catch(async (error) => {
-    if (claim.mayHold) await withdraw(connection, claim);
+    if (claim.mayHold) await withdraw(connection, claim, wait ? wait + WITHDRAWAL_MARGIN - claim.elapsed() : Infinity);
     throw error;
   });
   let result: T;
@@ -201,51 +192,58 @@ function describeLostWork(loss: GossipError): GossipError {
 }
 
 /** Releases what a failed acquisition may have been granted. */
-async function withdraw(connection: Connection, claim: Claim): Promise<void> {
+async function withdraw(connection: Connection, claim: Claim, milliseconds: number): Promise<void> {
   const attempted = new AbortController();
   void unlock(connection, claim, 0).then(() => attempted.abort());
-  await pause(MAX_WITHDRAWAL_WAIT, attempted.signal);
+  await pause(Math.max(Math.min(milliseconds, MAX_WITHDRAWAL_WAIT), 0), attempted.signal);
 }
 
+/** Follows the steps in lock.proto. */
 async function acquire(connection: Connection, claim: Claim, options: LockOptions): Promise<RenewedHold> {
-  const { name, holder, ttl } = claim;
-  const { value, wait = Infinity, signal } = options;
+  const { name, holder, ttl, elapsed } = claim;
+  const { value, wait = Infinity, limit = 1, signal } = options;
+  const { timeout } = connection.settings;
   if (!(ttl >= 1_000 && ttl <= 60_000)) throw new RangeError(`ttl is ${ttl} ms; give 1,000 to 60,000`);
   if (!(wait >= 0)) throw new RangeError(`wait is ${wait} ms; give at least 0, or omit it to wait without a limit`);
-  const request = { name, holder, ttl: durationFromMs(Math.ceil(ttl)), value };
-  const giveUpAt = performance.now() + wait;
-  let wasHeld = false;
+  if (!(Number.isInteger(limit) && limit >= 1 && limit <= 1_000))
+    throw new RangeError(`limit is ${limit}; give an integer from 1 to 1,000`);
+  const lastResponse = wait ? wait + LAST_CALL_MARGIN : timeout;
 
-  async function awaitRelease(error: unknown, age: () => number): Promise<undefined> {
-    claim.mayHold ||= error instanceof GossipError ? error.mayHaveTakenEffect : Boolean(signal?.aborted);
-    const left = giveUpAt - performance.now();
-    if (!(error instanceof GossipError) || error.reason !== "LOCK_HELD" || left <= 0) throw error;
-    const token = Number(error.metadata.token);
-    const seen = await awaitChange(connection, name, token, left, signal);
-    // This node and the deciding member may disagree on the end of the hold.
-    if (wasHeld && seen?.token !== token && age() < RETRY_DELAY) await pause(RETRY_DELAY, signal);
-    wasHeld = true;
+  function buildRequest(waitEnd: number) {
+    const age = elapsed();
+    const times = {
+      age: durationFromMs(Math.floor(age)),
+      wait: age < waitEnd ? durationFromMs(Math.ceil(waitEnd - age)) : undefined,
+    };
+    return { name, holder, ttl: durationFromMs(Math.ceil(ttl)), value, limit, keepPlace: waitEnd < wait, ...times };
   }
 
   for (let hasWarned = false; ;) {
-    const age = startStopwatch();
+    const sinceSent = startStopwatch();
+    const waitEnd = Math.min(wait, elapsed() + MAX_CALL_WAIT);
+    const deadline = Date.now() + Math.ceil(Math.min(waitEnd + timeout, lastResponse) - elapsed());
     try {
-      const granted = await call(connection, LockService.method.lock, request, { signal }).then(
-        ({ hold }) => hold,
-        (error) => awaitRelease(error, age),
-      );
-      if (!granted) continue;
+      // A waiter that moves to another node keeps its turn only with its present age.
+      const rebuild = () => buildRequest(waitEnd);
+      const { hold, waited } = await call(connection, LockService.method.lock, rebuild(), {
+        deadline,
+        signal,
+        rebuild,
+      });
       claim.mayHold = true;
+      const age = () => sinceSent() - TRUSTED_SHARE * (waited ? durationMs(waited) : 0);
       // A slow grant is repeated, which renews it.
-      if (age() < (TRUSTED_SHARE - RENEWAL_SHARE) * ttl) return new RenewedHold(connection, granted, age, signal);
-      if (performance.now() >= giveUpAt + connection.settings.timeout)
+      if (hold && age() < (TRUSTED_SHARE - RENEWAL_SHARE) * ttl) return new RenewedHold(connection, hold, age, signal);
+      if (elapsed() >= lastResponse)
         throw createTimeoutError(`the site grants the lock ${name} too slowly for its TTL; raise ttl`);
     } catch (error) {
+      claim.mayHold ||= error instanceof GossipError ? error.mayHaveTakenEffect : Boolean(signal?.aborted);
       signal?.throwIfAborted();
-      if (!isOutage(connection, error) || performance.now() >= giveUpAt) throw error;
-      if (!hasWarned) connection.settings.warn(`still trying to acquire the lock ${name}: ${error.message}`);
-      hasWarned = true;
-      await pause(RETRY_DELAY, signal);
+      const isHeld = error instanceof GossipError && error.reason === "LOCK_HELD";
+      if (!(isHeld || isOutage(connection, error)) || elapsed() >= wait) throw error;
+      if (!isHeld && !hasWarned) connection.settings.warn(`still trying to acquire the lock ${name}: ${error.message}`);
+      hasWarned ||= !isHeld;
+      await pause(Math.max(Math.ceil(Math.min(MIN_ACQUISITION_INTERVAL - sinceSent(), wait - elapsed())), 0), signal);
     }
   }
 }
@@ -259,7 +257,7 @@ export async function* watchLock(
   for (let token: number | undefined; !signal.aborted && !connection.closed.aborted;) {
     let found: LockInfo | undefined;
     try {
-      found = await awaitChange(connection, name, token ?? 0, token === undefined ? 0 : MAX_POLL, signal);
+      found = await awaitChange(connection, name, token ?? 0, token === undefined ? 0 : MAX_CALL_WAIT, signal);
     } catch (error) {
       if (signal.aborted || connection.closed.aborted) return;
       if (!isOutage(connection, error)) throw error;
@@ -277,21 +275,13 @@ async function awaitChange(
   connection: Connection,
   name: string,
   token: number,
-  milliseconds: number,
-  signal: AbortSignal | undefined,
+  wait: number,
+  signal: AbortSignal,
 ): Promise<LockInfo | undefined> {
-  const wait = Math.ceil(Math.min(milliseconds, MAX_POLL));
   const request = { name, afterToken: BigInt(token), wait: wait ? durationFromMs(wait) : undefined };
   const deadline = Date.now() + wait + connection.settings.timeout;
   const { hold } = await call(connection, LockService.method.getLock, request, { deadline, signal });
   return hold && describeHold(hold);
-}
-
-/** Whether a later call may succeed although nobody changes the request or a setting. */
-function isOutage(connection: Connection, error: unknown): error is GossipError {
-  if (!(error instanceof GossipError) || connection.closed.aborted) return false;
-  const isOverload = error.code === status.DEADLINE_EXCEEDED || error.code === status.RESOURCE_EXHAUSTED;
-  return isTransient(error) || error.reason === "OUTCOME_UNKNOWN" || (error.reason !== undefined && isOverload);
 }
 
 function describeHold({ name, token, value }: WireHold): LockInfo {

@@ -5,7 +5,7 @@ import { status } from "@grpc/grpc-js";
 import { follow } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
-import { DiscoveryService, type RegistrationSchema } from "./gen/gossip/v1/discovery_pb.js";
+import { DiscoveryService, InstanceHealth, type RegistrationSchema } from "./gen/gossip/v1/discovery_pb.js";
 import type { Link } from "./link.js";
 import { checkOptions } from "./options.js";
 import { Changes, createScope } from "./waiting.js";
@@ -18,9 +18,14 @@ const OVERLAP_POLL_INTERVAL = 100;
 const REGISTER_WAIT = 2_000;
 const DRAIN_WAIT = 5_000;
 
-export type InstanceOptions = Exclude<MessageInitShape<typeof RegistrationSchema>, { $typeName: string }> & {
+export type InstanceOptions = Omit<
+  Exclude<MessageInitShape<typeof RegistrationSchema>, { $typeName: string }>,
+  "hold" | "servesUnderHold"
+> & {
   service: string;
   port: number;
+  /** The hold of a lock. The instance is listed only while that lasts. */
+  hold?: { readonly name: string; readonly token: number };
 };
 
 export interface Registration {
@@ -42,7 +47,12 @@ export async function register(
   instance: InstanceOptions,
   signal?: AbortSignal,
 ): Promise<DrainableRegistration> {
-  const registration = { zone: connection.settings.zone, ...instance, holder: instance.holder || randomUUID() };
+  const registration = {
+    zone: connection.settings.zone,
+    ...instance,
+    holder: instance.holder || randomUUID(),
+    hold: instance.hold && { name: instance.hold.name, token: BigInt(instance.hold.token) },
+  };
   const id = `${instance.service}/${instance.address ?? ""}/${instance.port}`;
   /** As in the API, a drain includes what the client has registered before, for example with other tags. */
   function drainEarlier() {
@@ -78,11 +88,24 @@ export async function register(
 
   /** Runs one Hold call to its end. */
   async function hold(link: Link, call: AbortController, onAccepted: () => void, onFailure: () => void) {
-    const request = { registration, reportSync: true, isHolderUnique: !instance.holder };
+    // A node of release 0.12.0 would ignore a lock's hold, so it is made to list nothing.
+    const servesUnderHold = Boolean(registration.hold && !registration.draining);
+    const sent = { ...registration, servesUnderHold, draining: registration.draining || servesUnderHold };
+    const request = { registration: sent, reportSync: true, isHolderUnique: !instance.holder };
     let overlap: NodeJS.Timeout | undefined;
     open.add(call);
     try {
-      for await (const _ of watchdog.observe(link, DiscoveryService.method.hold, request, call.signal, onFailure)) {
+      for await (const { instance: found } of watchdog.observe(
+        link,
+        DiscoveryService.method.hold,
+        request,
+        call.signal,
+        onFailure,
+      )) {
+        if (servesUnderHold && found?.health === InstanceHealth.DRAINING && !found.hold) {
+          const message = `the node ${found.nodeId} runs a release that cannot bind an instance to a hold; upgrade it`;
+          throw new GossipError(message, status.FAILED_PRECONDITION, { reason: "INCOMPATIBLE_PROTOCOL" });
+        }
         overlap ??= endCallsBefore(call, link);
         onAccepted();
       }

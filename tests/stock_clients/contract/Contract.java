@@ -104,6 +104,10 @@ public class Contract {
       case "hold": hold(client, name, arguments, emit); return null;
       case "abandon": abandon(client, name, arguments.get(1), emit); return null;
       case "holds": return String.valueOf(holds.get(name).isHeld());
+      case "lead":
+        client.register(io.gossip.v1.Registration.newBuilder().setService(arguments.get(1)).setAddress("192.0.2.7").setPort(1)
+            .setHold(holds.get(name).instanceHold()).build());
+        return "";
       case "fenced": client.apply(new Transaction().hold(holds.get(name)).put(arguments.get(1), arguments.get(2))); return "";
       case "leader": client.watchLock(name, hold -> emit.accept(hold.map(one -> one.getToken() + " " + one.getValue()).orElse("")), fail); return null;
       case "read":
@@ -153,10 +157,10 @@ public class Contract {
 
   static void hold(GossipClient client, String gate, List<String> arguments, Consumer<String> emit) throws InterruptedException {
     gates.put(gate, new Semaphore(0));
-    var options = LockOptions.DEFAULT.withTtl(parseSeconds(arguments.get(2))).withValue(arguments.get(4));
+    var options = LockOptions.DEFAULT.withTtl(parseSeconds(arguments.get(2))).withValue(arguments.get(4)).withLimit(Integer.parseInt(arguments.get(5)));
     try (var hold = client.lock(arguments.get(1), arguments.get(3).equals("-") ? options : options.withWait(parseSeconds(arguments.get(3))))) {
       holds.put(gate, hold);
-      emit.accept("held " + hold.token());
+      emit.accept("held " + hold.token() + " " + hold.place());
       while (!gates.get(gate).tryAcquire()) {
         if (hold.awaitLoss(Duration.ofMillis(20))) {
           emit.accept("lost");

@@ -7,7 +7,7 @@ import { ClusterService } from "gossip-grpc/v1/cluster";
 import { KeyValueService } from "gossip-grpc/v1/kv";
 
 type Words = unknown[];
-type Arguments = [string, string, string, string, string];
+type Arguments = [string, string, string, string, string, string];
 type Verb = (words: Arguments, options: { timeout: number }) => Promise<Words> | AsyncIterable<Words>;
 
 const client = new Client();
@@ -38,16 +38,16 @@ const verbs: Record<string, Verb> = {
   delete: ([key], options) => client.delete(key, options).then(none),
   create: ([key, value], options) =>
     client.create(key, value, options).then(() => [true], (error) => (error.reason === "CONDITION_FAILED" ? [false] : Promise.reject(error))),
-  hold: ([gate, name, ttl, wait, value]) =>
+  hold: ([gate, name, ttl, wait, value, limit]) =>
     relay(async (emit) => {
       const work = async (hold: Hold) => {
         holds.set(gate, hold);
         hold.signal.addEventListener("abort", () => hold.signal.reason.reason === "LOCK_LOST" && emit("lost"));
-        emit("held", hold.token);
+        emit("held", hold.token, hold.place);
         await openGate(gate);
         return ["released"];
       };
-      return client.lock(name, work, { ttl: parseLimit(ttl), wait: parseLimit(wait), value });
+      return client.lock(name, work, { ttl: parseLimit(ttl), wait: parseLimit(wait), value, limit: Number(limit) });
     }),
   async *abandon([gate, name]) {
     const controller = new AbortController();
@@ -55,6 +55,7 @@ const verbs: Record<string, Verb> = {
     yield [await client.lock(name, () => "held", { ttl: 60_000, signal: controller.signal }).catch((reason) => reason)];
   },
   holds: async ([gate]) => [holds.get(gate)!.isHeld],
+  lead: ([gate, service]) => client.register({ service, address: "192.0.2.7", port: 1, hold: holds.get(gate) }).then(none),
   fenced: ([gate, key, value], options) => client.apply({ hold: holds.get(gate), put: { [key]: value } }, options).then(none),
   async *leader([name]) {
     for await (const leader of client.watchLock(name)) yield leader ? [leader.token, leader.value] : [];

@@ -179,7 +179,7 @@ func runConditional(ctx context.Context, client *gossip.Client, verb string, arg
 	switch verb {
 	case "hold":
 		gate := openGate(name)
-		options := []gossip.LockOption{gossip.WithLockTTL(parseSeconds(arguments[2])), gossip.WithLockValue(arguments[4])}
+		options := []gossip.LockOption{gossip.WithLockTTL(parseSeconds(arguments[2])), gossip.WithLockValue(arguments[4]), gossip.WithLockLimit(int(parse(arguments[5])))}
 		if arguments[3] != "-" {
 			options = append(options, gossip.WithLockWait(parseSeconds(arguments[3])))
 		}
@@ -188,7 +188,7 @@ func runConditional(ctx context.Context, client *gossip.Client, verb string, arg
 			return nil, err
 		}
 		holds.Store(name, hold)
-		emit("held", fmt.Sprint(hold.Token()))
+		emit("held", fmt.Sprint(hold.Token()), fmt.Sprint(hold.Place()))
 		select {
 		case <-gate:
 		case <-hold.Context().Done():
@@ -206,6 +206,8 @@ func runConditional(ctx context.Context, client *gossip.Client, verb string, arg
 		return finish("cancelled", nil)
 	case "holds":
 		return []string{strconv.FormatBool(hold.Context().Err() == nil)}, nil
+	case "lead":
+		return nil, client.Register(forever, &gossip.Registration{Service: arguments[1], Address: "192.0.2.7", Port: 1, Hold: hold.InstanceHold()})
 	case "fenced":
 		_, err := client.Apply(ctx, gossip.Transaction{Hold: hold, Put: map[string]string{arguments[1]: arguments[2]}})
 		return nil, err

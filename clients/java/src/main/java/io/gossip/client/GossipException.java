@@ -38,12 +38,16 @@ public final class GossipException extends StatusRuntimeException {
     this(status.withDescription(message), null, false);
   }
 
-  /** Returns an error that the client has found by itself, in the form of a node's error. */
   static GossipException aborted(String reason, String message) {
+    return withReason(Status.ABORTED, reason, message);
+  }
+
+  /** Returns an error that the client has found by itself, in the form of a node's error. */
+  static GossipException withReason(Status status, String reason, String message) {
     var trailers = new Metadata();
     var info = ErrorInfo.newBuilder().setDomain("gossip-grpc").setReason(reason).build();
-    trailers.put(DETAILS, com.google.rpc.Status.newBuilder().setCode(Status.Code.ABORTED.value()).setMessage(message).addDetails(Any.pack(info)).build());
-    return new GossipException(Status.ABORTED.withDescription(message), trailers, false);
+    trailers.put(DETAILS, com.google.rpc.Status.newBuilder().setCode(status.getCode().value()).setMessage(message).addDetails(Any.pack(info)).build());
+    return new GossipException(status.withDescription(message), trailers, false);
   }
 
   /** Returns the error of an interrupted wait, and restores the thread's flag. */

@@ -1,27 +1,42 @@
 package io.gossip.client;
 
 import static java.lang.System.Logger.Level.WARNING;
-import static java.util.concurrent.TimeUnit.SECONDS;
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
+import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
-import io.gossip.v1.Hold;
+import io.gossip.client.HeldLock.Stopwatch;
 import io.gossip.v1.LockServiceGrpc;
 import io.gossip.v1.LockServiceLockRequest;
+import io.gossip.v1.LockServiceLockResponse;
 import io.gossip.v1.LockServiceUnlockRequest;
+import io.grpc.Context;
 import io.grpc.Deadline;
+import io.grpc.Status;
 import java.time.Duration;
 import java.util.UUID;
 import java.util.concurrent.CompletableFuture;
 import java.util.concurrent.Semaphore;
+import java.util.function.Supplier;
 
 /** The calls that acquire and release one hold of a lock. They name the holder, because a grant's response can be lost. */
 final class LockClaim {
   static final Duration RETRY_DELAY = Duration.ofMillis(100);
+  private static final long MIN_ACQUISITION_INTERVAL_MILLIS = 250; // after an error, or at a node of release 0.12.0, which has no queue
+  private static final Duration MAX_CALL_WAIT = Duration.ofSeconds(10);
+  // After the end of its wait, a caller waits this much longer for the last call, and then for the withdrawal.
+  private static final long LAST_CALL_MARGIN_MILLIS = 800;
+  private static final long WITHDRAWAL_MARGIN_MILLIS = 100;
+  private static final long MAX_WITHDRAWAL_MILLIS = 1000;
+  private static final Context.Key<Supplier<LockServiceLockRequest>> NEXT_ATTEMPT = Context.key("gossip-lock-request");
 
   private final Connection connection;
   private final Calls calls;
   private final Duration timeout;
   private final Duration ttl;
   private final LockServiceLockRequest request;
+  private final long begunAt = System.nanoTime();
+  private final Deadline giveUpAt;
+  private final Deadline lastResponseAt;
   private boolean mayHold;
 
   LockClaim(Connection connection, Calls calls, Duration timeout, String name, LockOptions options) {
@@ -30,24 +45,77 @@ final class LockClaim {
     this.timeout = timeout;
     ttl = options.ttl();
     request = LockServiceLockRequest.newBuilder().setName(name).setHolder(UUID.randomUUID().toString())
-        .setTtl(Times.toMessage(ttl)).setValue(options.value()).build();
+        .setTtl(Times.toMessage(ttl)).setValue(options.value()).setLimit(options.limit()).build();
+    giveUpAt = Times.after(options.maxWait());
+    lastResponseAt = options.maxWait().isZero() ? Times.after(timeout) : giveUpAt.offset(LAST_CALL_MARGIN_MILLIS, MILLISECONDS);
   }
 
-  Hold tryAcquire() {
+  /** Follows the steps in lock.proto. */
+  HeldLock acquire() {
+    for (boolean hasWarned = false; ; ) {
+      var sinceSent = new Stopwatch();
+      try {
+        var response = tryAcquire();
+        var waited = (long) (HeldLock.TRUSTED_SHARE * Times.toDuration(response.getWaited()).toNanos());
+        var hold = new HeldLock(connection, this, response.getHold(), sinceSent.startLater(waited));
+        if (hold.check() > hold.share(HeldLock.RENEWAL_SHARE)) { // a slow grant is repeated, which renews it
+          hold.whenClosed(LockRenewals.start(connection, calls, timeout, hold));
+          return hold;
+        } else if (lastResponseAt.isExpired()) {
+          throw new GossipException(Status.DEADLINE_EXCEEDED, "the site grants the lock " + request.getName() + " too slowly for its TTL; raise the TTL");
+        }
+      } catch (GossipException error) {
+        boolean isHeld = error.reason().equals("LOCK_HELD");
+        boolean isCancelled = connection.isClosed() || Context.current().isCancelled() || Thread.currentThread().isInterrupted();
+        if (isCancelled || !(isHeld || error.isOutage()) || giveUpAt.isExpired()) {
+          throw error;
+        } else if (!isHeld && !hasWarned) {
+          Connection.LOG.log(WARNING, "still trying to acquire the lock " + request.getName() + ": " + error.getMessage());
+          hasWarned = true;
+        }
+        long pause = MIN_ACQUISITION_INTERVAL_MILLIS - NANOSECONDS.toMillis(sinceSent.elapsedNanos());
+        Times.pause(Math.max(Math.min(pause, giveUpAt.timeRemaining(MILLISECONDS) + 1), 0));
+      }
+    }
+  }
+
+  private LockServiceLockResponse tryAcquire() {
+    Deadline waitEnd = giveUpAt.minimum(Times.after(MAX_CALL_WAIT));
+    Deadline deadline = lastResponseAt.minimum(Times.forCall(timeout.plusNanos(Math.max(waitEnd.timeRemaining(NANOSECONDS), 0))));
+    var context = Context.current().withValue(NEXT_ATTEMPT, () -> buildRequest(waitEnd));
+    Context previous = context.attach();
     try {
-      Hold granted = calls.call(LockServiceGrpc.getLockMethod(), request, Times.forCall(timeout), null).getHold();
+      var response = calls.call(LockServiceGrpc.getLockMethod(), request, deadline, null);
       mayHold = true;
-      return granted;
+      return response;
     } catch (GossipException error) {
       mayHold |= error.mayHaveTakenEffect();
       throw error;
+    } finally {
+      context.detach(previous);
     }
+  }
+
+  /** Returns the request for a call's next attempt. A waiter that moves to another node keeps its turn only with its present age. */
+  @SuppressWarnings("unchecked") // only a call of Lock has that context
+  static <Q> Q updateTimes(Q request, Context context) {
+    var next = NEXT_ATTEMPT.get(context);
+    return next == null ? request : (Q) next.get();
+  }
+
+  private LockServiceLockRequest buildRequest(Deadline waitEnd) {
+    var built = request.toBuilder().setAge(Times.toMessage(Duration.ofMillis(NANOSECONDS.toMillis(System.nanoTime() - begunAt))));
+    if (!waitEnd.isExpired()) {
+      built.setWait(Times.toMessage(Duration.ofMillis(waitEnd.timeRemaining(MILLISECONDS) + 1))).setKeepPlace(waitEnd.isBefore(giveUpAt));
+    }
+    return built.build();
   }
 
   /** Releases what a failed acquisition may have been granted. It waits briefly, because the process may be about to exit. */
   void withdraw() {
     if (mayHold) {
-      CompletableFuture.runAsync(() -> release(0), connection.threads).completeOnTimeout(null, 1, SECONDS).join();
+      long millis = Math.clamp(lastResponseAt.timeRemaining(MILLISECONDS) + WITHDRAWAL_MARGIN_MILLIS, 0, MAX_WITHDRAWAL_MILLIS);
+      CompletableFuture.runAsync(() -> release(0), connection.threads).completeOnTimeout(null, millis, MILLISECONDS).join();
     }
   }
 
@@ -71,8 +139,8 @@ final class LockClaim {
   }
 
   private void keepReleasing(long token, GossipException first) {
-    Deadline giveUpAt = Times.after(ttl);
-    for (var last = first; last.isOutage() && !connection.isClosed() && !giveUpAt.isExpired(); ) {
+    Deadline holdEnd = Times.after(ttl);
+    for (var last = first; last.isOutage() && !connection.isClosed() && !holdEnd.isExpired(); ) {
       try {
         Times.pause(RETRY_DELAY.toMillis());
         tryRelease(token);

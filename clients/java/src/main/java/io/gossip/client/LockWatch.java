@@ -11,7 +11,7 @@ import java.util.function.Consumer;
 
 /** The holds of a lock, such as the leaders of a service, as the connected node knows them. It may skip a hold that ends at once. */
 public final class LockWatch extends ResumingStream {
-  private static final long MAX_POLL_MILLIS = 10_000;
+  private static final Duration POLL_WAIT = Duration.ofSeconds(10);
 
   private final String name;
   private final Consumer<Optional<Hold>> onChange;
@@ -23,17 +23,14 @@ public final class LockWatch extends ResumingStream {
     this.onChange = Objects.requireNonNull(onChange, "onChange");
   }
 
-  /** Returns a request that the node answers once the lock no longer has this token, or after some time. */
-  static LockServiceGetLockRequest describePoll(String name, long token, long millis) {
-    var wait = Duration.ofMillis(Math.clamp(millis, 1, MAX_POLL_MILLIS));
-    return LockServiceGetLockRequest.newBuilder().setName(name).setAfterToken(token).setWait(Times.toMessage(wait)).build();
-  }
-
   @Override
   void followAt(Link link) throws InterruptedException {
-    var request = token == null ? LockServiceGetLockRequest.newBuilder().setName(name).build() : describePoll(name, token, MAX_POLL_MILLIS);
+    var request = LockServiceGetLockRequest.newBuilder().setName(name);
+    if (token != null) {
+      request.setAfterToken(token).setWait(Times.toMessage(POLL_WAIT));
+    }
     try (var call = newCallContext()) {
-      follow(link, call, LockServiceGrpc.getGetLockMethod(), request, this::apply);
+      follow(link, call, LockServiceGrpc.getGetLockMethod(), request.build(), this::apply);
     }
   }
 

@@ -90,7 +90,7 @@ final class RetriedCall<Q, R> {
       // gRPC may run a call's credentials on this executor, and they may block.
       var traced = options.withStreamTracerFactory(this).withExecutor(options.getCredentials() == null ? connection.waits.executor : connection.threads);
       try {
-        scope.run(() -> ClientCalls.asyncUnaryCall(channel.newCall(method, traced), request, this));
+        scope.run(() -> ClientCalls.asyncUnaryCall(channel.newCall(method, traced), LockClaim.updateTimes(request, context), this));
       } catch (RuntimeException | Error error) { // nothing else would end the call
         release();
         fail(GossipException.from(error).describe(link.address));

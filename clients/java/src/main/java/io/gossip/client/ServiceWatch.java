@@ -115,6 +115,7 @@ public final class ServiceWatch extends ResumingStream {
     }
     parts.forEach(instance -> listed.put(new Key(instance), instance));
     missing.keySet().removeIf(listed::containsKey);
+    missing.values().removeIf(Instance::hasHold); // it may have a successor
     missingUntil = periodEnd;
     if (status == SyncStatus.SYNC_STATUS_IN_SYNC) {
       Deadline settledAt = Times.after(REREGISTRATION_PERIOD.minus(Times.toDuration(response.getSync().getAge())));
