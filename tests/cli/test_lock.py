@@ -3,12 +3,14 @@
 import asyncio
 import json
 import os
+import re
 import select
 import shlex
 import shutil
 import signal
 import subprocess
 import sys
+from contextlib import ExitStack
 
 import pytest
 
@@ -54,6 +56,19 @@ def test_a_taken_lock_gives_7_and_names_its_holder(nodes):
 def test_a_lock_without_a_value_is_listed_with_an_empty_cell(nodes):
     with nodes[0].lock("job"):
         assert run(nodes[0], "locks")[1].split()[-1] == "-"
+
+
+def test_a_limit_admits_several_commands_and_the_list_shows_their_places_and_waiters(nodes):
+    job = "lock", "job", "--limit", "2", "--", "sh", "-c", 'echo "$GOSSIP_LOCK_PLACE"; exec sleep 600'
+    with nodes[0].lock("job", limit=2) as first, start(nodes[1], *job) as second, ExitStack() as stack:
+        stack.callback(second.terminate)
+        assert second.stdout.readline() == "1\n"
+        third = stack.enter_context(start(nodes[2], *job))
+        stack.callback(third.terminate)
+        wait_until(lambda: nodes[0].locks()[0].waiters == 1)
+        assert re.search(r"job\s+1 \(limit 2\)\s+[0-9.]+ ?m?s\s+1\s", run(nodes[0], "locks")[1])
+        first.release()
+        assert third.stdout.readline() == "0\n"
 
 
 def test_a_missing_command_frees_the_lock(nodes):
