@@ -8,7 +8,6 @@ from gossip_grpc.core.conditions.locks import (
     Hold,
     LockAction,
     find_grant_time,
-    find_hold,
     is_lasting,
     list_hold_records,
     list_holds,
@@ -64,7 +63,7 @@ def test_a_member_that_reaches_no_quorum_renews_nothing_and_ends_nothing(world):
     decision = renew(world, {"job": hold})
     world.run_until(5.0)
     assert decision.outcome is not Outcome.CONFIRMED
-    assert find_hold(world.hosts["n1"].store, "job", world.now) == hold
+    assert list_holds(world.hosts["n1"].store, "job", world.now) == [hold]
 
 
 def test_a_hold_ends_everywhere_one_ttl_after_its_last_renewal(world):
