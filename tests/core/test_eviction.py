@@ -96,9 +96,12 @@ def test_a_deleted_counter_is_evicted_once_every_node_of_a_share_has_confirmed_t
 
 def test_the_share_of_an_earlier_generation_is_evicted_only_while_all_members_are_reachable():
     lines = "at 1s n1 add c 1", "at 1s n1 add d 1", "at 3s crash n1", "at 4s restart n1", "at 20s n2 counter-delete c"
-    cluster = Cluster("cluster 3 evict=1s", *lines, "at 40s crash n3", "at 60s n2 counter-delete d")
+    absence = "at 40s crash n3 disk", "at 60s n2 counter-delete d", "at 110s restart n3"
+    cluster = Cluster("cluster 3 evict=1s", *lines, *absence)
     cluster.run_until(100)
     assert {record.slot[0] for record, _ in cluster.hosts["n2"].store.tombstones.values()} == {"d"}
+    cluster.run_until(200)
+    assert held(cluster.hosts["n2"].store) == {}
 
 
 @pytest.mark.parametrize(("generation", "kept"), [(None, 1), (0, 1), (2, 0)])

@@ -17,7 +17,7 @@ from typing import Any, NamedTuple
 
 from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
 from gossip_grpc.core.model.limits import EVENT_RESERVE, LOCK_RESERVE, SERVICE_RESERVE, WINDOW_ALLOWANCE, Limits
-from gossip_grpc.core.model.records import Kind, Record, value_bytes_of
+from gossip_grpc.core.model.records import Deletion, Kind, Record, value_bytes_of
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.replica.usage import BYTES_PER_RECORD, DataType, data_type_of
 from gossip_grpc.errors import LimitError
@@ -36,6 +36,9 @@ The allocator keeps much of the memory of deleted data, so a process can look fu
 
 _USUAL_RECORD_BYTES = 2_048
 """More than most records take besides their values. Closer to a limit than that, a write is estimated exactly."""
+
+_PENDING_COUNTER_DELETES = 2_000
+"""The tombstones up to which a process at its limit deletes counters. They take about 2 MB until they are purged."""
 
 _MAX_WINDOW_BYTES = 1_024
 """More than a new window takes with the longest key."""
@@ -167,7 +170,8 @@ class Capacity:
         new, old = Record(kind, slot, store.origin, 0, 0, content), store.get(kind, slot)
         growth = store.usage.bytes_of(new) - (0 if old is None or old.is_tombstone else store.usage.bytes_of(old))
         if kind is Kind.COUNTER_RESET:  # unlike a tombstone, it cannot always be purged early (counter/purge.py)
-            return growth if self.memory.used >= HARD_SHARE * self.memory.limit else 0
+            will_free = type(content) is Deletion and len(store.tombstones) < _PENDING_COUNTER_DELETES
+            return growth if self.memory.used >= HARD_SHARE * self.memory.limit and not will_free else 0
         if old is not None and (new.is_tombstone or (old.is_lease and new.is_lease and old.origin != new.origin)):
             # The record of another origin is estimated differently, although a renewal adds nothing.
             return min(growth, value_bytes_of(kind, slot, content) - value_bytes_of(kind, slot, old.content))

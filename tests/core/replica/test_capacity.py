@@ -98,6 +98,20 @@ def test_a_process_at_its_limit_resets_no_counter():
     assert engine.writes.reset("counter", 0.0)
 
 
+def test_a_process_at_its_limit_deletes_counters_as_fast_as_it_purges_them():
+    engine = start()
+    keys = [f"counter{number}" for number in range(1_500)]
+    for key in keys:
+        engine.writes.add(key, 1, 0.0)
+    engine.writes.capacity.watch_process(lambda: ProcessMemory(96, 100))
+    for key in keys[:1_000]:
+        engine.writes.delete_counter(key, 0.0)
+    with pytest.raises(LimitError):
+        engine.writes.delete_counter(keys[1_000], 0.0)
+    run_until(engine, 60.0)
+    assert engine.writes.delete_counter(keys[1_000], 60.0)
+
+
 @pytest.mark.parametrize("limits", [Limits(max_data_bytes=MIB), Limits(max_records=2_000)])
 def test_a_batch_that_repeats_a_key_is_credited_with_its_old_value_once(limits):
     engine = start(limits=limits)

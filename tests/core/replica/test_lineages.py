@@ -87,6 +87,20 @@ def test_a_touch_only_extends():
     assert engine.writes.touch("long", 5_000, 14.0) is None
 
 
+def test_a_node_that_got_a_touch_before_its_upgrade_ends_no_session_by_touching_it():
+    writer, upgraded, toucher = start(A), start(B), start(C)
+    writer.writes.put("k", "v", 0.0, ttl=60_000)
+    for engine in upgraded, toucher:
+        sync(engine.store, writer.store, 0.0)
+    touch = toucher.writes.touch("k", 70_000, 0.0)
+    sync(writer.store, toucher.store, 0.0)
+    upgraded.store.merge([Record(touch.kind, "k", touch.origin, touch.sequence, touch.clock, touch.content)], 0.0)
+    upgraded.writes.touch("k", 80_000, 0.0)
+    sync(writer.store, upgraded.store, 0.0)
+    assert lineages.end_orphans(writer.store, 0.0) == []
+    assert read(writer.store) == "v"
+
+
 def test_a_delete_of_an_expired_key_beats_a_touch_that_is_still_on_its_way():
     one, other = two_engines(ttl=500)
     other.writes.touch("k", 60_000, 0.0)
