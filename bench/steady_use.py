@@ -144,7 +144,7 @@ class Run:
 
     async def compare_touch_with_put(self) -> None:
         """Print the CPU time of all nodes for each write, in turns, because the machine's speed varies."""
-        client, seconds = self.clients[0], Counter[str]()
+        client, seconds = self.clients[0], {"put": 0.0, "touch": 0.0}
         keys = [f"timed/{number}" for number in range(20)]
         for turn in range(TIMED_WRITES // len(keys)):
             for name in "put", "touch":

@@ -22,6 +22,19 @@ def build_prefix(*facts: object) -> str:
     return f"{DEFAULT_KEY_PREFIX}{digest}/"
 
 
+def derive_site_prefix() -> str:
+    """Return a Django site's prefix. Many sites name their URLs `config.urls`, but no two share a secret key."""
+    from django.conf import settings  # noqa: PLC0415  Django is optional
+    from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415  as above
+    from django.utils.crypto import salted_hmac  # noqa: PLC0415  as above
+
+    secret = ""
+    with suppress(ImproperlyConfigured):  # it is empty
+        secret = salted_hmac("gossip_grpc", "KEY_PREFIX", algorithm="sha256").hexdigest()
+    urls = getattr(settings, "ROOT_URLCONF", "")
+    return build_prefix(urls if isinstance(urls, str) else "", secret)
+
+
 def derive_asgi_prefix(app: Any) -> str:
     """Return a prefix from an application's routes, or else from its code.
 
@@ -37,8 +50,6 @@ def derive_asgi_prefix(app: Any) -> str:
         app = inner
     code = app if inspect.isfunction(app) else type(app)
     if code.__module__.startswith("django."):
-        from gossip_grpc.integrations.django.conf import derive_site_prefix  # noqa: PLC0415  Django is optional
-
         return derive_site_prefix()
     source = ""
     with suppress(OSError, TypeError):  # a frozen program has no source

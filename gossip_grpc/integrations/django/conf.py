@@ -5,14 +5,12 @@ from __future__ import annotations
 import os
 import threading
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 from typing import Any
 
 from django.conf import settings
 from django.core.exceptions import ImproperlyConfigured
 from django.core.signals import setting_changed
-from django.utils.crypto import salted_hmac
 
 from gossip_grpc.client import Client, Mirror
 from gossip_grpc.client.arguments import check_seconds, check_timeout
@@ -20,7 +18,7 @@ from gossip_grpc.client.limiter.engine import check_outage_policy
 from gossip_grpc.common import parsing
 from gossip_grpc.errors import ConfigError, InvalidArgumentError
 from gossip_grpc.integrations import http_limits
-from gossip_grpc.integrations._application_names import build_prefix
+from gossip_grpc.integrations._application_names import derive_site_prefix
 from gossip_grpc.process.runtime.process import ProcessLocal
 
 DEFAULT_OPTIONS: dict[str, Any] = {
@@ -61,15 +59,6 @@ class SiteOptions:
         self.rates = [] if options["RATE_LIMIT"] is None else http_limits.RequestRate.parse_many(options["RATE_LIMIT"])
         self.exempt_paths = http_limits.check_path_prefixes(options["EXEMPT_PATHS"])
         self.proxies = http_limits.TrustedProxies(options["TRUSTED_PROXIES"])
-
-
-def derive_site_prefix() -> str:
-    """Return the default `KEY_PREFIX`. Many sites name their URLs `config.urls`, but no two share a secret key."""
-    secret = ""
-    with suppress(ImproperlyConfigured):  # it is empty
-        secret = salted_hmac(__name__, "KEY_PREFIX", algorithm="sha256").hexdigest()
-    urls = getattr(settings, "ROOT_URLCONF", "")
-    return build_prefix(urls if isinstance(urls, str) else "", secret)
 
 
 def _check_flag_options(options: Mapping[str, Any]) -> None:
