@@ -437,7 +437,7 @@ async def test_bad_input_fails_at_once_although_the_wait_has_no_limit(node, conn
         ({"name": "n" * 501}, "name"),
         ({"value": "v" * 1025}, "value"),
         ({"wait": -1}, "wait"),
-        ({"limit": 1001}, "limit"),
+        *(({"limit": limit}, "limit") for limit in (0, -1, 1001)),
         *(({"ttl": ttl}, "ttl") for ttl in (0, -1, 0.5, 61)),
     ]
     for program in await connect(node.client_address):

@@ -550,11 +550,13 @@ def fingerprint_keeps_the_dead() -> list[Patch]:
     """A value that a node overwrites or deletes stays in the fingerprint."""
     original = Store.write
 
-    def write(self: Store, kind: Kind, slot: Hashable, content: Any, now: float, *, clock: int = 0) -> Record:
+    def write(
+        self: Store, kind: Kind, slot: Hashable, content: Any, now: float, *, clock: int = 0, lineage: Any = None
+    ) -> Record:
         old = self.registers.get(str(slot)) if kind is Kind.REGISTER else None
         if old is not None:
             self._slots._fingerprint += records_module.fingerprint(old)  # noqa: SLF001  planted inside
-        return original(self, kind, slot, content, now, clock=clock)
+        return original(self, kind, slot, content, now, clock=clock, lineage=lineage)
 
     return [(Store, "write", write)]
 

@@ -43,6 +43,7 @@ members join: {seed}
 query ask: version --node A
 members tags: Team=shop
 kv put: greeting hello --ttl 1h
+kv touch: greeting --ttl 2h
 kv load: {entries}
 kv create: login ann
 kv apply: --if-absent nothing --put login bob

@@ -227,7 +227,7 @@ async def test_a_waiter_beyond_the_limit_is_rejected_at_once(nodes, monkeypatch)
 
 async def test_an_invalid_limit_or_name_is_rejected():
     async with Node(config()) as node:
-        with pytest.raises(ValueError, match="limit is 0"):
+        with pytest.raises(InvalidArgumentError, match="limit is 0"):
             node.lock("job", limit=0)
         for name, limit, text in (("job", 1001, "limit is 1,001"), ("job\x00001", 1, "null character")):
             with pytest.raises(InvalidArgumentError, match=text):
