@@ -156,3 +156,9 @@ def test_a_full_replica_is_overflowing_until_a_sync_settles_the_deletes_that_it_
     engine.store.learn_context({B: len(keys)})
     run_until(engine, 4.0)
     assert (tombstones.is_overflowing, engine.store.usage.memory_bytes < 1.1 * MIB) == (False, True)
+
+
+def test_a_retention_that_is_shorter_than_the_retries_drops_a_receipt_once():
+    engine = start()
+    engine.writes.add("c", 1, 0.0, request_id=format_request_id("0" * 32, 60))
+    assert [engine.store.garbage.forget_receipts(now, 1.0, 0) for now in (2.0, 200.0)] == [1, 0]

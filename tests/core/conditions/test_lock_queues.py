@@ -161,3 +161,20 @@ def test_a_full_store_rejects_a_grant_and_serves_the_next_waiter(world, monkeypa
     unlucky, lucky = acquire(world, "unlucky", wait=3), acquire(world, "lucky", wait=3)
     release(world, first)
     assert (str(unlucky.rejection), lucky.hold.holder) == ("full", "lucky")
+
+
+def test_calls_that_try_a_lock_get_the_room_that_the_queues_leave(world, monkeypatch):
+    monkeypatch.setattr(groups, "MAX_GROUP_ITEMS", 12)
+    acquire(world, "earlier", name="earlier")
+    others = [acquire(world, "other", name=f"other{number}", settles=False) for number in range(4)]
+    readers = [acquire(world, holder, limit=2, settles=False) for holder in "ab"]
+    world.run_until(world.now + 0.3)
+    assert [call.hold.place for call in others + readers] == [0, 0, 0, 0, 0, 1]
+
+
+def test_more_repeated_requests_than_a_group_takes_all_get_their_holds_again(world, monkeypatch):
+    holds = [acquire(world, f"h{number}", limit=99).hold for number in range(9)]
+    monkeypatch.setattr(groups, "MAX_GROUP_ITEMS", 3)
+    calls = [acquire(world, f"h{number}", limit=99, settles=False) for number in range(9)]
+    world.run_until(world.now + 0.3)
+    assert [call.hold for call in calls] == holds

@@ -203,3 +203,15 @@ def test_many_expiries_are_counted_instead_of_logged(monkeypatch):
     log.record_change("job1", Hold(2), has_expired=False)
     log.settle_changes(62.0, is_chosen=True)
     assert [line.facts["omitted_before"] for line in outbox.take()] == [0] * 100 + [50]
+
+
+def test_renewals_that_wait_for_further_callers_are_not_forgotten(world):
+    hold = acquire(world, "me").hold
+    for _ in range(3):
+        renew(world, {"job": hold})
+        world.run_until(world.now + 0.1)
+    change = Change([], [], [], renewals=(["job"], [hold.token]))
+    busy = [decide(world, "n1", change) for _ in range(2 * groups.MIN_BUSY_GROUP)]
+    wait_until(world, lambda: busy[0].outcome is Outcome.CONFIRMED)
+    late = decide(world, "n1", change)
+    wait_until(world, lambda: late.outcome is Outcome.CONFIRMED, 0.1)
