@@ -175,7 +175,8 @@ class WriteConcernTest {
     writeStatus = Status.RESOURCE_EXHAUSTED.withDescription("Received message larger than max (5000000 vs. 4194304)");
     var upload = KeyValueServiceGrpc.newBlockingV2Stub(request.channel()).putMany();
     var batch = KeyValueServicePutManyRequest.newBuilder().addEntries(PutManyEntry.newBuilder().setKey("row")).build();
-    assertTrue(upload.write(batch) && upload.write(batch));
+    assertTrue(upload.write(batch));
+    assertTrue(upload.write(batch));
     upload.halfClose();
     assertEquals("SESSION_LOST", assertThrows(GossipException.class, () -> request.waitForCopies(1)).reason()); // not read yet
     assertTrue(GossipException.from(assertThrows(StatusException.class, upload::read)).mayHaveTakenEffect());
