@@ -126,7 +126,11 @@ async def test_a_map_keeps_the_text_of_its_numbers(node):
         ("--format consul", '[\n{"key": "a", "value": "on!"}]', "line 2: value is not base64"),
         ("--format consul", '[{"key": "a", "value": 0}]', "line 1: value is not base64"),
         ("--format consul", "[1]", "line 1: it must be an object"),
-        ("", "key,value\na,on\n", "line 1: invalid JSON: expecting value at column 1; for CSV, add --format csv"),
+        (
+            "",
+            "key,value\na,on\n",
+            "line 1: invalid JSON: expecting value at column 1; for CSV with a header, add --format csv",
+        ),
         ("", '{"key": "a", "value": "b"}'.encode("utf-16"), "line 1: it is not UTF-8; save the file as"),
         ("--format csv", "key,value\nKöln,on\n".encode("cp1252"), "line 2: it is not UTF-8; save the file as"),
         ("--format csv", "name;setting\na;on\n", "line 1: the CSV header is missing"),

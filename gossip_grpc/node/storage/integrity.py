@@ -58,9 +58,12 @@ def verify_records(connection: sqlite3.Connection) -> None:
 
 def seal(connection: sqlite3.Connection) -> None:
     """Give every row of a database in the current format a checksum. After a crash, the next call continues."""
+    if not is_sealed(connection):
+        _add_checksums(connection)
     add_lineage_column(connection)
-    if is_sealed(connection):
-        return
+
+
+def _add_checksums(connection: sqlite3.Connection) -> None:
     with connection:
         connection.execute("BEGIN IMMEDIATE")
         for table in () if _has_checksum_column(connection) else ("records", "origins"):

@@ -172,8 +172,8 @@ async def test_a_full_store_still_deregisters_at_another_node(monkeypatch):
     async with cluster(2) as (a, b):
         await a.renew("web", 80, ttl=3600)
         await agree(a, b)
-        monkeypatch.setattr(b.engine.writes, "_max_records", 0)
-        monkeypatch.setattr(b.engine.writes, "_reserves", {})
+        monkeypatch.setattr(b.engine.writes.capacity, "max_records", 0)
+        monkeypatch.setattr(b.engine.writes.capacity, "_record_reserves", {})
         assert await b.deregister("web", 80)
         assert listed(b) == "gone"
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from dataclasses import replace
+from functools import partial
 
 import grpc.aio
 import pytest
@@ -73,7 +74,8 @@ async def test_a_listing_continues_at_a_peer_but_not_at_an_empty_node(name) -> N
     async with site as (a, b), Node(config("empty", history_prefixes="*")) as empty:
         await write_everything(a)
         for lock in "ab":
-            await a.run(acquire_lock(lock_pb2.LockServiceLockRequest(name=lock, holder="a", ttl={"seconds": 60}), 30))
+            request = partial(lock_pb2.LockServiceLockRequest, name=lock, holder="a", ttl={"seconds": 60})
+            await a.run(acquire_lock(request, 30))
         await agree(a, b)
         await b.kv.put_many(dict.fromkeys("bc", "displaces a write of a"))
         await agree(a, b)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncIterator
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -49,7 +50,8 @@ async def write_everything(node: Node, names: list[str]) -> None:
         await node.set.add(name, "element")
         await node.renew(name, 80, ttl=600)
         await node.start_maintenance(name, 81, reason="why")
-        await node.run(acquire_lock(lock_pb2.LockServiceLockRequest(name=name, holder="test", ttl={"seconds": 60}), 30))
+        request = partial(lock_pb2.LockServiceLockRequest, name=name, holder="test", ttl={"seconds": 60})
+        await node.run(acquire_lock(request, 30))
 
 
 def allow(directory: Path, *prefixes: str) -> str:
