@@ -34,6 +34,7 @@ SAMPLES = {
     "window": f"{WINDOW_SECONDS}s",
     "ClusterServiceSetTagsRequest.tags": {"role": "new"},
     "DiscoveryServiceStartMaintenanceRequest.reason": "why",
+    "KeyValueServiceTouchRequest.ttl": "7200s",
     "LockServiceLockRequest.holder": "holder",
     "LockServiceLockRequest.value": "value",
     "LockServiceUnlockRequest.token": 1,
@@ -97,6 +98,8 @@ class Case:
 def _has_names(field):
     if field.full_name == "gossip.v1.KeyValueServiceGetManyRequest.keys":  # those of a report only continue its prefix
         return True
+    if field.full_name == "gossip.v1.InstanceHold.name":  # a registration only depends on that lock
+        return False
     return field.name in NAME_FIELDS or (fields.has_own_fields(field) and any(map(_has_names, _list_parts(field))))
 
 
@@ -146,7 +149,8 @@ async def create_data(node, request):
     """Give a request something to remove or to overwrite. The keys of its conditions stay absent."""
     for name in list_names(request):
         if "-conditions-" not in name:
-            await node.kv.put(name, "old", durability="memory")
+            ttl = 3600 if request.DESCRIPTOR.name == "KeyValueServiceTouchRequest" else None
+            await node.kv.put(name, "old", ttl=ttl, durability="memory")
             await node.set.add(name, "element", durability="memory")
             for window in None, WINDOW_SECONDS:
                 await node.counter.add(name, window=window, durability="memory")

@@ -7,7 +7,7 @@ from itertools import product
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.gen.gossip.v1 import discovery_pb2, lock_pb2
 from gossip_grpc.process.security.access import Data, Role, format_entry
 from tests.safety.cases import CASES, METHODS, NAME_FIELDS, OWN, SHARED, create_data
 from tests.safety.transports import SmallCalls, connect, method_table, path_of
@@ -101,6 +101,15 @@ async def test_a_call_needs_its_own_permission_and_changes_nothing_without_it(tr
                 assert await call(name_token(need, kind)) not in REJECTIONS, f"{case} with the {kind} token"
 
 
+async def test_a_renewal_of_several_holds_needs_the_permission_for_each(transport, node):
+    async with connect(transport, node, name_token((Role.WRITE, Data.KV), "without-name")) as client:
+        for owner in OWN, SHARED:
+            request = lock_pb2.LockServiceLockRequest(name=OWN, token=1, more_names=[OWN, owner], more_tokens=[2, 3])
+            if transport.can_carry(method := METHODS["LockService.Lock"]):
+                status = await asyncio.wait_for(client.call(method, request), DEADLINE)
+                assert (status == "PERMISSION_DENIED") == (owner == SHARED)
+
+
 async def test_a_read_of_all_names_omits_those_that_its_token_does_not_allow(transport, node):
     async def sees_hidden_name(case, kind):
         (request := case.build_request()).ClearField(case.place)
@@ -138,4 +147,4 @@ def test_the_cases_have_every_name_that_a_write_can_change():
     assert [str(case) for case in CASES if find_need(case)[1] and not case.place] == []
     writes = [METHODS[case.name].input_type for case in CASES if case.is_write and find_need(case)[1]]
     lists = {one.name for write in writes for one in write.fields if one.is_repeated and one.type == one.TYPE_STRING}
-    assert lists - set(NAME_FIELDS) == {"node_ids"}, "if a new field has keys, add it to NAME_FIELDS"
+    assert lists - set(NAME_FIELDS) == {"node_ids", "more_names"}, "if a new field has keys, add it to NAME_FIELDS"

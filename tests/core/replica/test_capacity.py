@@ -3,7 +3,7 @@
 import pytest
 
 from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
-from gossip_grpc.core.model.limits import LOCK_PREFIX, Limits
+from gossip_grpc.core.model.limits import LOCK_PREFIX, LOCK_RESERVE, Limits
 from gossip_grpc.core.replica.capacity import BYTE_RESERVES, ProcessMemory
 from gossip_grpc.core.replica.usage import DataType
 from gossip_grpc.core.writing.writes import PutEntry
@@ -86,6 +86,14 @@ def test_a_process_near_its_limit_stops_growing_whatever_the_estimate_says_and_r
     engine.writes.apply_batch((), list(engine.store.registers.keys.after()), engine.store.now)
     run_until(engine, engine.store.now + 60.0)
     assert len(fill(engine, engine.store.now, "m")) == pytest.approx(len(keys) / 2, rel=0.05)
+
+
+def test_the_reserve_of_locks_is_no_limit_for_them():
+    engine = start(limits=Limits(max_records=LOCK_RESERVE + 10))
+    for number in range(LOCK_RESERVE + 10):
+        engine.writes.put(f"{LOCK_PREFIX}{number}", "", 0.0)
+    with pytest.raises(LimitError):
+        engine.writes.put(f"{LOCK_PREFIX}further", "hold", 0.0)
 
 
 def test_a_process_at_its_limit_resets_no_counter():
