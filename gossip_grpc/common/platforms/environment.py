@@ -48,6 +48,6 @@ def _read_initial_environment() -> dict[str, str]:
     import psutil
 
     try:
-        return psutil.Process().environ()
+        return dict(psutil.Process().environ())
     except psutil.Error as error:
         raise OSError(str(error)) from error
