@@ -88,12 +88,13 @@ def test_a_process_near_its_limit_stops_growing_whatever_the_estimate_says_and_r
     assert len(fill(engine, engine.store.now, "m")) == pytest.approx(len(keys) / 2, rel=0.05)
 
 
-def test_the_reserve_of_locks_is_no_limit_for_them():
+def test_locks_fill_their_reserve_and_the_rest_but_the_reserve_takes_no_room_from_keys():
     engine = start(limits=Limits(max_records=LOCK_RESERVE + 10))
     for number in range(LOCK_RESERVE + 10):
-        engine.writes.put(f"{LOCK_PREFIX}{number}", "", 0.0)
+        engine.writes.put(f"{LOCK_PREFIX}{number}", b"", 0.0, ttl=9_000)
     with pytest.raises(LimitError):
-        engine.writes.put(f"{LOCK_PREFIX}further", "hold", 0.0)
+        engine.writes.put(f"{LOCK_PREFIX}further", b"", 0.0, ttl=9_000)
+    assert engine.writes.put("key", "value", 0.0)
 
 
 def test_a_process_at_its_limit_resets_no_counter():
