@@ -34,7 +34,7 @@ const verbs: Record<string, Verb> = {
   put: ([key, value], options) => client.put(key, value, options).then(none),
   peek: async ([key]) => [lastMirror.get(key) ?? ""],
   expire: ([key, seconds], options) => client.put(key, "value", { ...options, ttl: 1e3 * Number(seconds) }).then(none),
-  touch: ([key], options) => client.touch(key, 3_600_000, options).then(String),
+  touch: ([key], options) => client.touch(key, 3_600_000, options).then((found) => [String(found)]),
   delete: ([key], options) => client.delete(key, options).then(none),
   create: ([key, value], options) =>
     client.create(key, value, options).then(() => [true], (error) => (error.reason === "CONDITION_FAILED" ? [false] : Promise.reject(error))),
