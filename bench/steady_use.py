@@ -69,7 +69,7 @@ class Run:
             while True:
                 with suppress(GossipError):
                     await self.clients[0].kv.put("mark", mark.zfill(30))
-                    await asyncio.sleep(2)
+                    await asyncio.sleep(2)  # for the replicas
                     values = [(await client.kv.get("mark")).value for client in self.clients]
                     if set(values) == {mark.zfill(30)} and all([(await one.status()).ready for one in self.clients]):
                         return
@@ -114,7 +114,7 @@ class Run:
     async def check_logouts(self) -> None:
         """An undone logout would be visible for a day."""
         logged_out = set(self.logged_out)
-        await asyncio.sleep(10)
+        await asyncio.sleep(10)  # a late touch needs time to undo a logout
         await self.wait_for_agreement()
         for client in self.clients:
             if undone := [entry.key async for entry in client.kv.list("session/") if entry.key in logged_out]:

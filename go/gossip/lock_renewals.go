@@ -13,7 +13,7 @@ import (
 const (
 	renewalsPerCall   = 5000 // so that the longest names fit into a message
 	minRenewalTimeout = 50 * time.Millisecond
-	maxHoldSleep      = 250 * time.Millisecond // timers stand still while the machine is suspended
+	maxHoldSleep      = 250 * time.Millisecond // timers stall while the machine is suspended
 )
 
 type renewalKey struct {

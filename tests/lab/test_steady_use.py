@@ -42,9 +42,9 @@ class Shop:
             host.save_store()
         self.world.run_until(self.step)
 
-    def write(self, offset, verb, *args, **options):
+    def write(self, offset, method, *args, **options):
         host = self.world.hosts[self.names[(self.number + offset) % len(self.names)]]
-        result = getattr(host.engine.writes, verb)(*args, host.monotonic_time(self.world.now), **options)
+        result = getattr(host.engine.writes, method)(*args, host.monotonic_time(self.world.now), **options)
         self.world.pump(host)
         return result
 

@@ -14,7 +14,7 @@ export const RENEWAL_SHARE = 1 / 3;
 /** So that the longest names fit into a message. */
 const RENEWALS_PER_CALL = 5_000;
 const MIN_RENEWAL_TIMEOUT = 50;
-/** The milliseconds after which a wait reads the clock again, because timers stand still while the machine is suspended. */
+/** The milliseconds after which a wait reads the clock again, because timers stall while the machine is suspended. */
 const MAX_SLEEP = 250;
 
 /** Returns the milliseconds since its start. */

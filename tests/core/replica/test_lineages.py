@@ -192,7 +192,7 @@ class Site:
         if (record := store.get(Kind.REGISTER, "k")) is not None:
             store.merge([strip(record)], 0.0, repair=True)
         self.announce(store)
-        self.settle()  # a rollout goes on only once the node has synced
+        self.settle()  # a rollout continues only once the node has synced
 
     def update(self, store, value):
         for other in self.stores:  # a deciding member has all earlier conditional writes

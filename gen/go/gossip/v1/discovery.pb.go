@@ -847,7 +847,7 @@ type Registration struct {
 	// Absent: the instance depends on no lock.
 	Hold *InstanceHold `protobuf:"bytes,10,opt,name=hold,proto3" json:"hold,omitempty"`
 	// With `hold`: whether to ignore `draining`. Set both while a node may run release 0.12.0. Such a node ignores this
-	// field and `hold`, so it then responds with a draining instance instead of listing it for ever.
+	// field and `hold`, so it then responds with a draining instance instead of listing it forever.
 	ServesUnderHold bool `protobuf:"varint,11,opt,name=serves_under_hold,json=servesUnderHold,proto3" json:"serves_under_hold,omitempty"`
 	unknownFields   protoimpl.UnknownFields
 	sizeCache       protoimpl.SizeCache

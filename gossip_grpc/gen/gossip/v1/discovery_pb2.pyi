@@ -518,7 +518,7 @@ class Registration(_message.Message):
     """The zone in which the instance runs, in at most 128 printable characters. Default: the node's zone."""
     serves_under_hold: _builtins.bool
     """With `hold`: whether to ignore `draining`. Set both while a node may run release 0.12.0. Such a node ignores this
-    field and `hold`, so it then responds with a draining instance instead of listing it for ever.
+    field and `hold`, so it then responds with a draining instance instead of listing it forever.
     """
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:

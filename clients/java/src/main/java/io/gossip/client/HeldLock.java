@@ -18,7 +18,7 @@ public final class HeldLock implements AutoCloseable {
   // The shares of the TTL for which a hold is valid despite clocks that drift, and after which it is renewed.
   static final double TRUSTED_SHARE = 0.99;
   static final double RENEWAL_SHARE = 1.0 / 3;
-  static final long MAX_SLEEP_NANOS = MILLISECONDS.toNanos(250); // timers stand still while the machine is suspended
+  static final long MAX_SLEEP_NANOS = MILLISECONDS.toNanos(250); // timers stall while the machine is suspended
 
   /** Also asks the wall clock, because the monotonic one does not count a suspend. That can only shorten a hold. */
   record Stopwatch(long nanos, long millis) {
