@@ -66,6 +66,16 @@ def test_deleting_all_keys_of_a_full_node_takes_little_more_room_and_then_frees_
     assert len(fill(engine, 62.0, "n")) > 0.98 * len(keys)
 
 
+def test_the_values_of_deleted_keys_with_a_ttl_count_towards_the_share_of_tombstones():
+    engine, writer = start(limits=Limits(max_data_bytes=16 * MIB)), start(B)
+    puts = [PutEntry(f"upload/{number}", "x" * 200_000, 86_400_000) for number in range(80)]
+    engine.store.merge(writer.writes.put_many(puts, 0.0), 0.0)
+    engine.store.learn_context(writer.store.context)
+    engine.writes.apply_batch((), [put.key for put in puts], 1.0)
+    run_until(engine, 300.0)
+    assert engine.store.usage.memory_bytes < 0.02 * 16 * MIB
+
+
 def test_an_absent_member_gives_tombstones_half_of_the_room_and_status_says_when_that_is_too_little():
     cluster = Cluster("cluster 3", "at 1s crash n3 disk", "at 200s restart n3")
     cluster.run_until(20)
