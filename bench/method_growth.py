@@ -91,6 +91,7 @@ def _fill_fields(message: Descriptor, size: int, index: int = 0) -> dict[str, An
         "HitReport.window_number": int(time.time() // WINDOW_SECONDS),
         "DiscoveryServiceRegisterRequest.ttl": "3600s",
         "EventServiceSubscribeRequest.start": "SUBSCRIPTION_START_RETAINED",
+        "KeyValueServiceTouchRequest.ttl": "3600s",
         "LockServiceLockRequest.ttl": "60s",
         "LockServiceLockRequest.value": "v",
         "SetServiceAddEphemeralRequest.ttl": "3600s",
