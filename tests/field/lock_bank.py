@@ -1,10 +1,11 @@
 """Workers in four languages that compete for one lock and move money under it, and the check of their logs.
 
-A worker of lock_workers/ connects by the GOSSIP_ variables. In each hold it makes five transfers, whose only condition
-is that hold, so a fault of the lock or of a read changes the total. After an error it ends its hold, which fences a
-write whose outcome is unknown. It prints these lines, with the nanoseconds of the machine's monotonic clock:
+A worker of lock_workers/ connects by the GOSSIP_ variables. It takes one of the two places of a semaphore, and then the
+lock. In each hold it makes five transfers, whose only condition is that hold, so a fault of the lock or of a read
+changes the total. After an error it ends its hold, which fences a write whose outcome is unknown. It prints these
+lines, with the nanoseconds of the machine's monotonic clock:
 
-    held TOKEN TIME                                              the hold was still valid after this time
+    held NAME PLACE TOKEN TIME                                   the hold was still valid after this time
     transfer READ_CALLED READ_RETURNED KEY OLD NEW KEY OLD NEW   a linearizable read, and the write that follows
     outcome TIME ok|unknown|REASON                               of that write
 
@@ -18,7 +19,7 @@ import os
 import random
 import signal
 import time
-from collections import Counter
+from collections import Counter, defaultdict
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -27,6 +28,7 @@ from tests.stock_clients.contract_programs import LANGUAGES, build_program
 from tests.support.nodes import until
 
 LOCK, TTL = "bank", 3
+PLACES = {(LOCK, 0), ("tellers", 0), ("tellers", 1)}
 ACCOUNTS = [f"accounts/{number}" for number in range(4)]
 UNUSED, BALANCE = "100:", 100
 CALM_SECONDS = 10
@@ -63,7 +65,7 @@ class LockBank:
 
     def __init__(self, commands, variables):
         self.history = History()
-        self.holds = []
+        self.holds = defaultdict(list)  # by name and place
         self.transfers, self.faults = Counter(), Counter()
         self.is_over = False
         self._commands = commands
@@ -92,12 +94,13 @@ class LockBank:
                 await asyncio.gather(reading, process.wait())
 
     async def _read_log(self, language, process):
-        hold, write = None, None
+        holds, write = {}, None
         async for line in process.stdout:
             match line.decode().split():
-                case "held", token, at:
-                    if hold is None or hold.token != int(token):
-                        self.holds.append(hold := LoggedHold(int(token), language, int(at) / 1e9, 0))
+                case "held", name, place, token, at:
+                    if (hold := holds.get(name)) is None or hold.token != int(token):
+                        hold = holds[name] = LoggedHold(int(token), language, int(at) / 1e9, 0)
+                        self.holds[name, int(place)].append(hold)
                     hold.end = int(at) / 1e9
                 case "transfer", called, returned, *changes:
                     values = ["" if value == UNUSED else value for value in changes[1::3]]
@@ -135,15 +138,18 @@ class LockBank:
 
     def describe(self):
         counts = {"writes": self.history.counts, "transfers": self.transfers, "workers": self.faults}
-        return "; ".join([f"{len(self.holds)} holds", *(f"{name}: {dict(found)}" for name, found in counts.items())])
+        counts["holds"] = {place: len(holds) for place, holds in self.holds.items()}
+        return "; ".join(f"{name}: {dict(found)}" for name, found in counts.items())
 
     def check_history(self, client):
         """Check the logs of the stopped workers. A new hold fences their last writes."""
         with client.lock(LOCK, wait=60):
             entries = client.kv.get_many(ACCOUNTS, linearizable=True)
         values = {key: entry.value for key, entry in entries.items() if entry}
-        check_holds(self.holds)
-        assert {hold.language for hold in self.holds} == set(self._commands)
+        assert self.holds.keys() == PLACES
+        for holds in self.holds.values():
+            check_holds(holds)
+            assert {hold.language for hold in holds} == set(self._commands)
         assert sum(int(values.get(key, UNUSED).split(":")[0]) for key in ACCOUNTS) == BALANCE * len(ACCOUNTS)
         self.history.add_final_read(time.monotonic(), values)
         assert self.history.is_linearizable()

@@ -1,4 +1,4 @@
-"""With the chart's default values, workers in four languages move money under one lock while pods fail."""
+"""With the chart's default values, workers in four languages share a lock and a semaphore while pods fail."""
 
 import base64
 import json
@@ -10,8 +10,9 @@ from pathlib import Path
 
 from gossip_grpc import Client, ClusterKeyFile
 from tests.field.lock_bank import LockBank
-from tests.kubernetes.commands import helm, of, run, step
+from tests.kubernetes.commands import of, run, step
 from tests.kubernetes.one_address import isolate
+from tests.kubernetes.upgrade import install_last_release, upgrade
 from tests.kubernetes.voters import (
     FAULTS,
     FIRST_PODS,
@@ -37,10 +38,15 @@ def partition(pods):
         time.sleep(FAULT_SECONDS)
 
 
+def upgrade_once(_pods):
+    if of("gossip-grpc", ".spec.template.spec.containers[0].image", "statefulset").endswith(":released"):
+        upgrade()
+
+
 @own_namespace()
 def check_locks():
-    with step("install with the default values"):
-        helm("install", "gossip-grpc")
+    with step("install the last release with its default values"):
+        install_last_release()
         wait_for_voters(FIRST_PODS)
     with tempfile.TemporaryDirectory() as folder:
         key, address = Path(folder, "cluster.key"), f"{of('gossip-grpc', '.spec.clusterIP', 'service')}:7947"
@@ -49,6 +55,6 @@ def check_locks():
         run("gossip-grpc", "key", "client", folder, "--cluster-key-file", key)
         # `run` has built the workers, because the cluster's namespaces cannot download their dependencies.
         bank = LockBank(json.loads(os.environ["LOCK_WORKERS"]), list_tls_variables(key) | {"GOSSIP_ADDRESS": address})
-        run_under_faults(bank, (pause, partition, *FAULTS))
+        run_under_faults(bank, (upgrade_once, pause, partition, *FAULTS))
         with step(f"check the logs: {bank.describe()}"), Client(address, security=ClusterKeyFile(str(key))) as client:
             bank.check_history(client)

@@ -35,6 +35,15 @@ def check_stage(tag, stages):
         wait_until(lambda pod=pod: ask(pod, "kv", "list", "stages/", "--keys-only").split() == stages)
 
 
+def install_last_release(*files):
+    """Install its chart and its image, with some of the chart's files of values."""
+    with tempfile.TemporaryDirectory() as folder:
+        releases.unpack(releases.LAST, Path(folder), "deploy/helm")
+        old = Path(folder, CHART.relative_to(ROOT))
+        values = (f"--values={old / name}" for name in files)
+        helm("install", "gossip-grpc", *values, "--set=image.tag=released", chart=old)
+
+
 def upgrade():
     helm("upgrade", "gossip-grpc", "--reset-then-reuse-values")
 
@@ -43,24 +52,20 @@ def check_upgrade():
     kubectl("create", "namespace", "changelog")
     kubectl("config", "set-context", "--current", "--namespace=changelog")
     stages = []
-    with tempfile.TemporaryDirectory() as folder:
-        with step("the last release with its production values"):
-            releases.unpack(releases.LAST, Path(folder), "deploy/helm")
-            old = Path(folder, CHART.relative_to(ROOT))
-            values = f"--values={old / 'values-production.yaml'}", "--set=image.tag=released"
-            helm("install", "gossip-grpc", *values, chart=old)
-            check_stage("released", stages)
-        with step("an upgrade, and a lock"):
-            upgrade()
-            check_stage("test", stages)
-            assert ask(NODES[0], "lock", "job", "--wait=2m", "--", PYTHON, "-c", "print('held')") == "held"
-        with step("a rollback by Helm"):
-            run("helm", "rollback", "gossip-grpc")
-            check_stage("released", stages)
-        with step("another upgrade, and a rollback by `kubectl set image`"):
-            upgrade()
-            check_stage("test", stages)
-            kubectl("set", "image", "statefulset/gossip-grpc", "node=localhost/gossip-grpc:released")
-            check_stage("released", stages)
+    with step("the last release with its production values"):
+        install_last_release("values-production.yaml")
+        check_stage("released", stages)
+    with step("an upgrade, and a lock"):
+        upgrade()
+        check_stage("test", stages)
+        assert ask(NODES[0], "lock", "job", "--wait=2m", "--", PYTHON, "-c", "print('held')") == "held"
+    with step("a rollback by Helm"):
+        run("helm", "rollback", "gossip-grpc")
+        check_stage("released", stages)
+    with step("another upgrade, and a rollback by `kubectl set image`"):
+        upgrade()
+        check_stage("test", stages)
+        kubectl("set", "image", "statefulset/gossip-grpc", "node=localhost/gossip-grpc:released")
+        check_stage("released", stages)
     kubectl("config", "set-context", "--current", "--namespace=default")
     kubectl("delete", "namespace", "changelog", "--wait=false")

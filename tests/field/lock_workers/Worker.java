@@ -9,24 +9,33 @@ import java.util.Random;
 /** The worker in Java. ../lock_bank.py describes it. */
 public class Worker {
   static final Random RANDOM = new Random();
+  static final LockOptions OPTIONS = LockOptions.DEFAULT.withTtl(Duration.ofSeconds(3));
 
   public static void main(String[] args) throws InterruptedException {
     for (var client = GossipClient.connect(); ; Thread.sleep(300)) {
-      try (var hold = client.lock("bank", LockOptions.DEFAULT.withTtl(Duration.ofSeconds(3)))) {
-        for (int number = 0; isHeld(hold) && number < 5; number++) {
-          transfer(client, hold, number);
-        }
+      try (var place = client.lock("tellers", OPTIONS.withLimit(2))) {
+        isHeld("tellers", place);
+        work(client);
+        isHeld("tellers", place);
       } catch (GossipException error) {
         System.err.println(error.getMessage());
       }
     }
   }
 
-  static boolean isHeld(HeldLock hold) {
+  static void work(GossipClient client) throws InterruptedException {
+    try (var hold = client.lock("bank", OPTIONS)) {
+      for (int number = 0; isHeld("bank", hold) && number < 5; number++) {
+        transfer(client, hold, number);
+      }
+    }
+  }
+
+  static boolean isHeld(String name, HeldLock hold) {
     long now = System.nanoTime();
     boolean isValid = hold.isHeld();
     if (isValid) {
-      System.out.println("held " + hold.token() + " " + now);
+      System.out.println("held " + name + " " + hold.place() + " " + hold.token() + " " + now);
     }
     return isValid;
   }

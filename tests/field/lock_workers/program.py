@@ -11,10 +11,10 @@ def log(*words):
     print(" ".join(map(str, words)), flush=True)  # noqa: T201
 
 
-def is_held(hold):
+def is_held(name, hold):
     now, is_valid = time.monotonic_ns(), hold.is_held
     if is_valid:
-        log("held", hold.token, now)
+        log("held", name, hold.place, hold.token, now)
     return is_valid
 
 
@@ -37,14 +37,21 @@ def transfer(client, hold, number):
     log("outcome", time.monotonic_ns(), "ok")
 
 
+def work(client):
+    with client.lock("bank", ttl=3) as hold:
+        for number in range(5):
+            if is_held("bank", hold):
+                transfer(client, hold, number)
+        is_held("bank", hold)
+
+
 with Client.from_env() as client:
     while True:
         try:
-            with client.lock("bank", ttl=3) as hold:
-                for number in range(5):
-                    if is_held(hold):
-                        transfer(client, hold, number)
-                is_held(hold)
+            with client.lock("tellers", ttl=3, limit=2) as place:
+                is_held("tellers", place)
+                work(client)
+                is_held("tellers", place)
         except GossipError as error:
             print(error, file=sys.stderr)  # noqa: T201
         time.sleep(0.3)

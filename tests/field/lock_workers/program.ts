@@ -7,9 +7,9 @@ const client = new Client();
 const now = process.hrtime.bigint;
 const log = (...words: unknown[]) => console.log(words.join(" "));
 
-function isHeld(hold: Hold): boolean {
+function isHeld(name: string, hold: Hold): boolean {
   const [at, isValid] = [now(), hold.isHeld];
-  if (isValid) log("held", hold.token, at);
+  if (isValid) log("held", name, hold.place, hold.token, at);
   return isValid;
 }
 
@@ -37,12 +37,18 @@ async function transfer(hold: Hold, number: number): Promise<void> {
 }
 
 async function work(hold: Hold): Promise<void> {
-  for (let number = 0; isHeld(hold) && number < 5; number++) await transfer(hold, number);
+  for (let number = 0; isHeld("bank", hold) && number < 5; number++) await transfer(hold, number);
+}
+
+async function workAsTeller(place: Hold): Promise<void> {
+  isHeld("tellers", place);
+  await client.lock("bank", work, { ttl: 3_000 });
+  isHeld("tellers", place);
 }
 
 for (; ; await sleep(300)) {
   try {
-    await client.lock("bank", work, { ttl: 3_000 });
+    await client.lock("tellers", workAsTeller, { ttl: 3_000, limit: 2 });
   } catch (error) {
     if (!(error instanceof GossipError)) throw error;
     console.warn(error.message);

@@ -25,12 +25,12 @@ func now() int64 {
 	return reading.Nano()
 }
 
-func isHeld(hold *gossip.Hold) bool {
+func isHeld(name string, hold *gossip.Hold) bool {
 	at := now()
 	if hold.Context().Err() != nil {
 		return false
 	}
-	fmt.Println("held", hold.Token(), at)
+	fmt.Println("held", name, hold.Place(), hold.Token(), at)
 	return true
 }
 
@@ -67,10 +67,21 @@ func work(ctx context.Context, client *gossip.Client) error {
 	if err != nil {
 		return err
 	}
-	for number := 0; err == nil && isHeld(hold) && number < 5; number++ {
+	for number := 0; err == nil && isHeld("bank", hold) && number < 5; number++ {
 		err = transfer(ctx, client, hold, number)
 	}
 	return cmp.Or(err, hold.Release())
+}
+
+func workAsTeller(ctx context.Context, client *gossip.Client) error {
+	place, err := client.Lock(ctx, "tellers", gossip.WithLockTTL(3*time.Second), gossip.WithLockLimit(2))
+	if err != nil {
+		return err
+	}
+	isHeld("tellers", place)
+	err = work(ctx, client)
+	isHeld("tellers", place)
+	return cmp.Or(err, place.Release())
 }
 
 func main() {
@@ -79,7 +90,7 @@ func main() {
 		log.Fatal(err)
 	}
 	for ; ; time.Sleep(300 * time.Millisecond) {
-		if err := work(context.Background(), client); err != nil {
+		if err := workAsTeller(context.Background(), client); err != nil {
 			log.Println(err)
 		}
 	}
