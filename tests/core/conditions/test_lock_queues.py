@@ -71,6 +71,35 @@ def test_a_holder_that_repeats_its_request_does_not_wait_behind_the_queue(world)
     assert acquire(world, "first", wait=3).hold == first.hold
 
 
+def test_a_repeated_request_and_an_expiry_in_one_semaphore_share_a_group(world):
+    first = acquire(world, "first", limit=2)
+    acquire(world, "dead", limit=2, ttl=1_000)
+    world.run_until(world.now + 0.89)
+    acquire(world, "busy", name="other", settles=False)
+    again = acquire(world, "first", limit=2, settles=False)
+    [_, dead] = conditions(world).groups.locks.table.read_holds("job", world.now).values()
+    dead.end = world.now
+    world.run_until(world.now + 1)
+    assert (again.hold, list_holds(world.hosts["n2"].store, "job", world.now)) == (first.hold, [first.hold])
+
+
+def test_an_error_while_a_group_is_built_confirms_none_of_its_calls(world, monkeypatch):
+    def fail_after_the_grant(now, *, leave_room):
+        decide_due(now, leave_room=leave_room)
+        monkeypatch.undo()
+        raise ZeroDivisionError
+
+    locks = conditions(world).groups.locks
+    decide_due = locks.decide_due
+    monkeypatch.setattr(locks, "decide_due", fail_after_the_grant)
+    with pytest.raises(ZeroDivisionError):
+        acquire(world, "first", wait=3)
+    world.run_until(world.now + 1)
+    second = acquire(world, "second")
+    assert second.hold is not None
+    assert list_holds(world.hosts["n1"].store, "job", world.now) == [second.hold]
+
+
 def test_a_release_by_holder_ends_its_wait(world):
     acquire(world, "first")
     waiter = acquire(world, "me", wait=3)
