@@ -10,6 +10,7 @@ from gossip_grpc.client.operations import discovery
 from gossip_grpc.client.streaming.registrations import AsyncRegistration
 from gossip_grpc.errors import GossipError, InvalidArgumentError
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc, lock_pb2, lock_pb2_grpc
+from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.server.servicers.discovery import DiscoveryServicer
 from tests.node.discovery.test_consumers import ask_dns, ports, query
@@ -50,6 +51,24 @@ async def test_a_paused_primary_leaves_every_lookup_when_its_successor_begins():
                 async with register(b, 2, hold):
                     assert await look_up() == ([2], [2])
                     await read_until([2])
+
+
+async def test_xds_does_not_keep_a_former_primary_after_an_outage():
+    catalog = EndpointCatalog(lambda: None)
+
+    async def read_until(expected):
+        while (found := {one.port for one in catalog.endpoints_of("db") or ()}) != expected:
+            assert len(found) < 2
+            catalog.apply_report(await watch.read(DEADLINE))
+
+    async with cluster(1) as (a,), a.watch_service("db", include_unhealthy=True, report_sync=True) as watch:
+        async with a.lock("primary") as hold:
+            former = await register(a, 1, hold).__aenter__()
+            await read_until({1})
+            catalog.on_disconnect()
+        async with a.lock("primary") as hold, register(a, 2, hold):
+            await read_until({2})
+        await former.close()
 
 
 async def test_a_release_ends_the_listing_although_the_registration_is_open():
