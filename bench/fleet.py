@@ -46,9 +46,7 @@ def run_fleet(system: str, *flags: str) -> dict[str, float]:
 
 def _compare_systems() -> list[Measurement]:
     return [
-        Measurement(name, "", [value], who="default settings" if system == "grpcio" else system)
-        for system in (*SYSTEMS, "grpcio")
-        for name, value in run_fleet(system).items()
+        Measurement(name, "", [value], who=system) for system in SYSTEMS for name, value in run_fleet(system).items()
     ]
 
 

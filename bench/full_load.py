@@ -1,4 +1,4 @@
-"""What a client that saturates a node does to another client, and to failure detection, on each engine."""
+"""What a client that saturates a node does to another client, and to failure detection."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ from gossip_grpc import AsyncClient
 from gossip_grpc.node.embedding.node import run_loop
 
 SECONDS, CALLERS, LISTED_KEYS = 12.0, 256, 1_000
+WHO = "gossip-grpc"
 FLOODS = {"puts": "put", "increments": "add", "gets": "get", "listings": "list"}
 
 PROBE_INTERVAL = 0.05
@@ -29,13 +30,11 @@ async def _time_put(client: AsyncClient) -> float:
     return time.monotonic() - start
 
 
-async def _measure_engine(caller: subprocess.Popen[str], engine: str, directory: str) -> list[Measurement]:
+async def _measure_floods(caller: subprocess.Popen[str], directory: str) -> list[Measurement]:
     lines = []
-    async with Cluster(
-        servers.NODES, {"data_dir": f"{directory}/{engine}-{{node_id}}", "client_engine": engine}
-    ) as cluster:
+    async with Cluster(servers.NODES, {"data_dir": f"{directory}/{{node_id}}"}) as cluster:
         node = cluster.nodes[0]
-        system = stock_calls.System(engine, servers.Server(node.client_address, [node.pid]))
+        system = stock_calls.System(WHO, servers.Server(node.client_address, [node.pid]))
         await stock_calls.run_slice(caller, system, stock_calls.Case("setup", "put", CALLERS, LISTED_KEYS))
         for name, operation in FLOODS.items():
             case, probes = stock_calls.Case(name, operation, CALLERS, seconds=SECONDS), []
@@ -45,19 +44,17 @@ async def _measure_engine(caller: subprocess.Popen[str], engine: str, directory:
                 await asyncio.sleep(PROBE_INTERVAL)
             percentiles = statistics.quantiles(await asyncio.gather(*probes), n=100, method="inclusive")
             lines += [
-                Measurement(f"flood of {name}", "calls/s", [flood.result().rate], who=engine),
-                Measurement(f"a put beside {name}, median", "ms", [1000 * percentiles[49]], who=engine),
-                Measurement(f"a put beside {name}, p99", "ms", [1000 * percentiles[98]], who=engine),
+                Measurement(f"flood of {name}", "calls/s", [flood.result().rate], who=WHO),
+                Measurement(f"a put beside {name}, median", "ms", [1000 * percentiles[49]], who=WHO),
+                Measurement(f"a put beside {name}, p99", "ms", [1000 * percentiles[98]], who=WHO),
             ]
         suspicions = sum(each.suspicions for each in cluster.nodes)
-    return [*lines, Measurement("false suspicions", "", [suspicions], at_most(0), who=engine)]
+    return [*lines, Measurement("false suspicions", "", [suspicions], at_most(0), who=WHO)]
 
 
-def _compare_engines() -> list[Measurement]:
+def _run_once() -> list[Measurement]:
     with run_worker([programs.calls()]) as caller, tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        return [line for engine in servers.ENGINES for line in run_loop(_measure_engine(caller, engine, directory))]
+        return run_loop(_measure_floods(caller, directory))
 
 
-BENCHMARK = Benchmark(
-    "full-load", "a client beside one that saturates its node, on each engine", repeated(_compare_engines)
-)
+BENCHMARK = Benchmark("full-load", "a client beside one that saturates its node", repeated(_run_once))

@@ -15,7 +15,6 @@ from typing import Any, NamedTuple
 import ngh2
 
 from bench.cluster import Cluster
-from bench.peers.servers import ENGINES
 from bench.results import Benchmark, Measurement, repeated
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node.embedding.node import run_loop
@@ -95,10 +94,10 @@ def _read_peak_bytes(pid: int) -> int:
     return int(Path(f"/proc/{pid}/status").read_text().partition("VmHWM:")[2].split()[0]) * 1024
 
 
-async def measure_peak(engine: str, case: Case) -> tuple[int, int]:
+async def measure_peak(case: Case) -> tuple[int, int]:
     """Return the node's resident bytes with its idle clients, and at their peak."""
     loop, readers = asyncio.get_running_loop(), list[Reader]()
-    async with Cluster(1, {"client_engine": engine}) as cluster:
+    async with Cluster(1) as cluster:
         (node,) = cluster.nodes
         host, _, port = node.client_address.rpartition(":")
         try:
@@ -125,10 +124,9 @@ def _measure_cases() -> list[Measurement]:
     resource.setrlimit(resource.RLIMIT_NOFILE, (most_files, most_files))
     found = []
     for case in CASES:
-        for engine in ENGINES:
-            idle, peak = run_loop(measure_peak(engine, case))
-            found.append(Measurement(case.name, "MB", [idle / 1e6], who=f"{engine}, before"))
-            found.append(Measurement(case.name, "MB", [peak / 1e6], who=f"{engine}, peak"))
+        idle, peak = run_loop(measure_peak(case))
+        found.append(Measurement(case.name, "MB", [idle / 1e6], who="before"))
+        found.append(Measurement(case.name, "MB", [peak / 1e6], who="peak"))
     return found
 
 

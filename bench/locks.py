@@ -1,6 +1,6 @@
 """The costs of conditional writes, locks and linearizable reads beside etcd, and how soon a waiter gets a lock.
 
-Each system has three nodes with disks and default timeouts, and ours run the nghttp2 engine. Each caller has a
+Each system has three nodes with disks and default timeouts. Each caller has a
 connection and keys of its own, and the callers are spread over the nodes. The CPU time is that of all three servers.
 """
 
@@ -136,7 +136,7 @@ async def _measure_system(who: str, server: servers.Server, connect: Callable[[s
 async def _measure() -> list[Measurement]:
     async with servers.etcd_leader() as server:
         theirs = await _measure_system(ETCD, server, EtcdClient)
-    async with servers.voter_site("nghttp2") as server:
+    async with servers.voter_site() as server:
         ours = await _measure_system(OURS, server, _StockClient)
     return [*ours, *theirs]
 

@@ -12,7 +12,7 @@ _VALUES = Path(__file__).parents[1] / "deploy/helm/gossip-grpc/values-production
 def read_settings() -> dict[str, object]:
     """Return the settings by name. Tokens are not among them."""
     settings: dict[str, object] = yaml.safe_load(_VALUES.read_text(encoding="utf-8"))["settings"]
-    return {"client_engine": "nghttp2", **settings}  # the chart's default, in templates/start.yaml
+    return settings
 
 
 def format_variables(settings: dict[str, object]) -> dict[str, str]:

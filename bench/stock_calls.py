@@ -28,9 +28,7 @@ from gossip_grpc.node.embedding.node import run_loop
 
 NGHTTP2, PRODUCTION, ETCD, FLOOR = "nghttp2", "production", "etcd", "floor"
 SETTINGS: dict[str, dict[str, object]] = {
-    "grpcio": {},
-    "16 acceptors": {"client_acceptors": 16},
-    NGHTTP2: {"client_engine": NGHTTP2},
+    NGHTTP2: {},
     PRODUCTION: production.read_settings(),
 }
 

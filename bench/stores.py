@@ -10,8 +10,8 @@ from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, at_least, divide_by_median
 from gossip_grpc.node.embedding.node import run_loop
 
-MIN_RATIOS_TO_ETCD = {"gossip-grpc": 1.2, "nghttp2": 1.1}
-"""The targets for the Go client's write rate on each engine, relative to etcd's in the same run."""
+MIN_RATIO_TO_ETCD = 1.1
+"""The target for the Go client's write rate, relative to etcd's in the same run."""
 
 GO, PYTHON = (f"{servers.CALLERS} callers of one {language} client" for language in ("Go", "Python"))
 LONE = "1 caller of one Go client"
@@ -31,10 +31,8 @@ async def _measure(runs: int) -> list[Measurement]:
         for _ in range(runs):  # alternate, so that all see the same machine load
             for load, callers in ((GO, servers.CALLERS), (LONE, 1)):
                 for name, server in {"gossip-grpc": ours, "unary": ours, **started}.items():
-                    client = "gossip-grpc" if name == "nghttp2" else name
-                    measured[name, load].append(await servers.measure(program, client, server, callers))
-            for name in MIN_RATIOS_TO_ETCD:
-                measured[name, PYTHON].append(await servers.measure_python(started[name]))
+                    measured[name, load].append(await servers.measure(program, name, server, callers))
+            measured["gossip-grpc", PYTHON].append(await servers.measure_python(ours))
     found = []
     for (name, load), values in measured.items():
         rates, costs = zip(*values, strict=True)
@@ -43,10 +41,9 @@ async def _measure(runs: int) -> list[Measurement]:
             Measurement(f"server CPU time per write, {load}", "µs", [1e6 * c for c in costs], who=name),
         ]
     if ("etcd", GO) in measured:
-        for name, least in MIN_RATIOS_TO_ETCD.items():
-            our_rates, etcd_rates = ([rate for rate, _ in measured[system, GO]] for system in (name, "etcd"))
-            ratios = divide_by_median(our_rates, etcd_rates)
-            found.append(Measurement("write rate of the Go client", "x etcd", ratios, at_least(least), who=name))
+        our_rates, etcd_rates = ([rate for rate, _ in measured[system, GO]] for system in ("gossip-grpc", "etcd"))
+        ratios, target = divide_by_median(our_rates, etcd_rates), at_least(MIN_RATIO_TO_ETCD)
+        found.append(Measurement("write rate of the Go client", "x etcd", ratios, target, who="gossip-grpc"))
     return found
 
 

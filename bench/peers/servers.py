@@ -10,7 +10,6 @@ import tempfile
 import time
 from collections import deque
 from collections.abc import AsyncIterator, Callable, Iterator, Sequence
-from functools import partial
 from http.client import HTTPConnection
 from typing import NamedTuple
 
@@ -48,18 +47,18 @@ def _running(*commands: Sequence[str]) -> Iterator[list[int]]:
 
 
 @contextlib.asynccontextmanager
-async def gossip_grpc(engine: str = "grpcio") -> AsyncIterator[Server]:
+async def gossip_grpc() -> AsyncIterator[Server]:
     """A cluster whose nodes have disks, like those of etcd."""
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        async with Cluster(NODES, {"data_dir": f"{directory}/{{node_id}}", "client_engine": engine}) as cluster:
+        async with Cluster(NODES, {"data_dir": f"{directory}/{{node_id}}"}) as cluster:
             yield Server(cluster.nodes[0].client_address, [node.pid for node in cluster.nodes])
 
 
 @contextlib.asynccontextmanager
-async def voter_site(engine: str = "grpcio") -> AsyncIterator[Server]:
+async def voter_site() -> AsyncIterator[Server]:
     """Three voters with disks. As in `etcd_leader`, the deciding member comes first."""
     with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        settings = {"data_dir": f"{directory}/{{node_id}}", "client_engine": engine}
+        settings = {"data_dir": f"{directory}/{{node_id}}"}
         async with Cluster(NODES, settings, has_voters=True) as cluster:
             deciding = (await cluster.statuses())[0].deciding_member
             nodes = sorted(cluster.nodes, key=lambda node: node.node_id != deciding)
@@ -120,7 +119,6 @@ async def etcd_leader() -> AsyncIterator[Server]:
 
 SERVERS: dict[str, Callable[[], contextlib.AbstractAsyncContextManager[Server]]] = {
     "gossip-grpc": gossip_grpc,
-    "nghttp2": partial(gossip_grpc, "nghttp2"),
     "etcd": etcd_leader,
     "redis": redis,
 }

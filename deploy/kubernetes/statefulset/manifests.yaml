@@ -61,8 +61,6 @@ metadata:
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
-  # Serves clients with much less CPU. An image that lacks this engine uses grpcio.
-  GOSSIP_CLIENT_ENGINE: nghttp2
 
 ---
 # Nodes find their peers through this Service. It includes pods that are not ready, because they need a peer to become ready.

@@ -88,7 +88,7 @@ async def test_every_module_imports() -> None:
             try:
                 module.name.endswith("__main__") or "hook-" in module.name or importlib.import_module(module.name)
             except Exception as error:
-                if "extra" not in str(error) and getattr(error, "name", "") not in ("numpy", "matplotlib", "ngh2"):
+                if "extra" not in str(error) and getattr(error, "name", "") not in ("numpy", "matplotlib"):
                     raise
         print(gossip_grpc.common.platforms.process_data.HAS_THREAD_NAMES)
     """

@@ -152,7 +152,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "max_records": ("10", 10),
     "max_watchers": ("0", 0),
     "failover_grace": ("0s", 0.0),
-    "client_engine": ("nghttp2", "nghttp2"),
+    "client_engine": ("grpcio", "grpcio"),
     "client_acceptors": ("8", 8),
     "max_connection_age": ("600", 600.0),
     "history_prefixes": ("users/, my flags/", ("users/", "my flags/")),

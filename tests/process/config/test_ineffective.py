@@ -89,13 +89,17 @@ def test_from_env_reads_all_sources_and_logs_their_warnings(tmp_path, monkeypatc
         Config.from_env(nodeid="b")
 
 
-@pytest.mark.parametrize(
-    ("variable", "warns"), [("GOSSIP_CLIENT_ENGINE", True), ("DEFAULT_GOSSIP_CLIENT_ENGINE", False)]
-)
-def test_from_env_warns_of_a_chosen_engine(variable, warns, monkeypatch, caplog) -> None:
-    monkeypatch.setenv(variable, "nghttp2")
+@pytest.mark.parametrize(("engine", "warns"), [("nghttp2", True), ("grpcio", False), ("", False)])
+def test_from_env_warns_of_a_chosen_engine(engine, warns, monkeypatch, caplog) -> None:
+    monkeypatch.setenv("GOSSIP_CLIENT_ENGINE", engine)
     Config.from_env()
     assert ("has no effect in an embedded node" in caplog.text) == warns
+
+
+@pytest.mark.parametrize("is_daemon", [True, False])
+def test_acceptors_have_an_effect_by_default_only_in_an_embedded_node(is_daemon) -> None:
+    loaded = load(flags={}, environ={"GOSSIP_CLIENT_ACCEPTORS": "4"}, file=None, is_daemon=is_daemon)
+    assert ("has no effect with client_engine nghttp2" in str(loaded.warnings)) == is_daemon
 
 
 def test_from_env_takes_a_path_like_its_text(tmp_path) -> None:

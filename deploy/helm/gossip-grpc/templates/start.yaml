@@ -7,8 +7,6 @@ metadata:
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
-  # Serves clients with much less CPU. An image that lacks this engine uses grpcio.
-  GOSSIP_CLIENT_ENGINE: nghttp2
   {{- if eq .Values.kind "DaemonSet" }}
   # Pods use the node on their own machine, so their instances must disappear with that machine.
   GOSSIP_FAILOVER_GRACE: "0"

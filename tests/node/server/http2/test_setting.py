@@ -5,18 +5,16 @@ import contextlib
 import itertools
 import re
 import ssl
-import sys
 import tomllib
 from unittest.mock import patch
 
 import grpc
+import psutil
 import pytest
 
 from gossip_grpc import AsyncClient, Node
-from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.embedding.bare_node import BareNode
 from gossip_grpc.node.server.access import certificates
-from gossip_grpc.process.config import loading
 from gossip_grpc.process.security import ClusterKeyFile
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.node.server.http2.frames import KV, put
@@ -38,27 +36,24 @@ async def test_an_embedded_node_keeps_grpcio(monkeypatch):
         assert (await node.status()).client_engine == "grpcio"
 
 
-async def test_without_the_extra_the_start_fails_with_the_command_that_installs_it(monkeypatch, tmp_path):
-    for name in [name for name in sys.modules if name.startswith("gossip_grpc.node.server.transport.http2.")]:
-        if name.endswith(("listener", "connection", "session")):
-            monkeypatch.delitem(sys.modules, name)
-    monkeypatch.setitem(sys.modules, "ngh2", None)
-    [pin] = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["optional-dependencies"]["nghttp2"]
-    with pytest.raises(ConfigError, match=f"`pip install {pin}`"):
-        await BareNode(config(client_engine="nghttp2", data_dir=str(tmp_path / "data"))).start()
-    assert not (tmp_path / "data").exists()
+async def test_a_daemon_uses_nghttp2_by_default():
+    async with BareNode(config()) as node, AsyncClient(node.client_address) as client:
+        assert (await client.status()).client_engine == "nghttp2"
+
+
+def test_the_image_has_the_release_of_the_binding_that_pip_installs():
+    required = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["dependencies"]
+    [pin] = [name for name in required if name.startswith("ngh2")]
     assert f"\n{pin} " in (ROOT / "deploy/requirements.txt").read_text()
-    async with BareNode(config()):
-        pass
 
 
-def test_without_the_extra_a_deployments_default_falls_back_with_a_warning(monkeypatch):
-    monkeypatch.setitem(sys.modules, "ngh2", None)
-    environ = {"DEFAULT_GOSSIP_CLIENT_ENGINE": "nghttp2"}
-    loaded = loading.load(flags={}, environ=environ, file=None)
-    assert (loaded.config.client_engine, "the extra nghttp2 is missing" in str(loaded.warnings)) == ("grpcio", True)
-    demanded = loading.load(flags={}, environ=environ | {"GOSSIP_CLIENT_ENGINE": "nghttp2"}, file=None)
-    assert demanded.config.client_engine == "nghttp2"
+@pytest.mark.long
+async def test_a_daemon_on_grpcio_never_loads_the_binding(monkeypatch):
+    for engine in ENGINES:
+        monkeypatch.setenv("GOSSIP_CLIENT_ENGINE", engine)
+        async with cluster(1) as [node]:
+            libraries = [region.path for region in psutil.Process(node.process.pid).memory_maps()]
+        assert any("/ngh2/" in path for path in libraries) == (engine == "nghttp2")
 
 
 async def test_no_listener_reloads_files_that_the_engine_cannot_load(nghttp2, monkeypatch, tmp_path):
