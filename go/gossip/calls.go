@@ -172,13 +172,12 @@ func (c failoverConn) makeAttempts(ctx context.Context, method string, request, 
 	if leavesNodeState(request) {
 		c.hasNodeState.Store(true)
 	}
-	receipt := findReceipt(ctx)
-	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok && wait.GetSession() == nil {
-		if err := receipt.checkProvable(); err != nil {
+	request = findReceipt(ctx).attachTo(request)
+	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok {
+		if err := checkProvable(wait.GetSession()); err != nil { // a node of release 0.12.0 would not
 			return err
 		}
 	}
-	request = receipt.attachTo(request)
 	isPinned := false
 	if wait, ok := request.(*gossipv1.ClusterServiceWaitForCopiesRequest); ok && wait.GetSession() == nil {
 		if !wait.GetAllWrites() {

@@ -93,13 +93,13 @@ func (r *receipt) countUnknown(change int64) {
 	}
 }
 
-// checkProvable fails if a wait for the receipt would leave out a write that may be in effect.
-func (r *receipt) checkProvable() error {
-	if r == nil || r.unknownWrites.Load() == 0 {
+// checkProvable fails if a wait for a session would leave out a write that may be in effect.
+func checkProvable(session *gossipv1.Session) error {
+	if !session.GetIsPartial() {
 		return nil
 	}
-	return newError(codes.DataLoss, "SESSION_LOST", "a write of this receipt has an unknown outcome, so no wait for copies can "+
-		"prove it; repeat the writes with a context from WithCopies, or with a new one from WithReceipt")
+	return newError(codes.DataLoss, "SESSION_LOST", "a write of this receipt has an unknown outcome or no longer fits into it, so no "+
+		"wait for copies can prove it; repeat the writes with a context from WithCopies, or with a new one from WithReceipt")
 }
 
 // attachTo returns a request with the receipt as its session, unless the request has its own, or takes none.
@@ -114,7 +114,8 @@ func (r *receipt) attachTo(request any) any {
 	r.mu.Lock()
 	session, clock, isUsed := cmp.Or(r.writes.buildSession(), new(gossipv1.Session)), r.clock, r.isUsed
 	r.mu.Unlock()
-	if !isUsed {
+	session.IsPartial = session.IsPartial || r.unknownWrites.Load() > 0
+	if !isUsed && !session.IsPartial {
 		return request
 	}
 	session.Clock = clock
@@ -137,6 +138,8 @@ func (s receiptStream) SendMsg(request any) error {
 type writeSummary struct {
 	ends  map[block]blockEnd
 	begun int
+	// Whether it leaves out a write.
+	isPartial bool
 	// For each origin, one range that spans its events. Entries are replaced and never changed, so sessions share them.
 	events []*gossipv1.EventRange
 }
@@ -145,6 +148,7 @@ func (w *writeSummary) addSession(session *gossipv1.Session) {
 	if w.ends == nil {
 		w.ends = map[block]blockEnd{}
 	}
+	w.isPartial = w.isPartial || session.GetIsPartial()
 	for _, dot := range session.GetDots() {
 		w.addDot(dot, false)
 	}
@@ -173,16 +177,32 @@ func (w *writeSummary) addDot(dot *gossipv1.Dot, isPrefix bool) {
 	key := block{dot.GetOrigin().GetNodeId(), dot.GetOrigin().GetGeneration(), dot.Sequence / sequenceBlock}
 	end, isKnown := w.ends[key]
 	if !isKnown {
-		if len(w.ends) == maxBlocks {
-			delete(w.ends, w.listBlocks()[0])
-			isPrefix = true
-		}
 		w.begun++
 		end = blockEnd{sequence: dot.Sequence, position: w.begun}
 	}
 	end.isPrefix = end.isPrefix || isPrefix || end.sequence != dot.Sequence
 	end.sequence = max(end.sequence, dot.Sequence)
 	w.ends[key] = end
+	if len(w.ends) > maxBlocks {
+		w.dropOldestBlock()
+	}
+}
+
+// dropOldestBlock lets a later block of the same origin stand for the oldest one, if there is any.
+func (w *writeSummary) dropOldestBlock() {
+	blocks := w.listBlocks()
+	oldest := blocks[0]
+	delete(w.ends, oldest)
+	index := slices.IndexFunc(blocks, func(other block) bool {
+		return other.nodeID == oldest.nodeID && other.generation == oldest.generation && other.number > oldest.number
+	})
+	if index < 0 {
+		w.isPartial = true
+		return
+	}
+	later := w.ends[blocks[index]]
+	later.isPrefix = true
+	w.ends[blocks[index]] = later
 }
 
 // listBlocks returns the blocks, oldest first.
@@ -196,10 +216,10 @@ func (w *writeSummary) listBlocks() []block {
 }
 
 func (w *writeSummary) buildSession() *gossipv1.Session {
-	if len(w.ends) == 0 {
+	if len(w.ends) == 0 && !w.isPartial {
 		return nil
 	}
-	session := &gossipv1.Session{Events: slices.Clone(w.events)}
+	session := &gossipv1.Session{Events: slices.Clone(w.events), IsPartial: w.isPartial}
 	for _, key := range w.listBlocks() {
 		end := w.ends[key]
 		dot := &gossipv1.Dot{Origin: &gossipv1.Origin{NodeId: key.nodeID, Generation: key.generation}, Sequence: end.sequence}

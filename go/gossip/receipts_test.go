@@ -35,3 +35,19 @@ func TestAReceiptDropsEventsOnlyFromAFullList(t *testing.T) {
 		t.Fatalf("the receipt has %d ranges", count)
 	}
 }
+
+func TestAReceiptIsPartialOnlyOnceItHasForgottenAnOrigin(t *testing.T) {
+	var blocks, origins []*gossipv1.Session
+	for number := range uint64(maxBlocks + 1) {
+		write := func(generation, sequence uint64) *gossipv1.Session {
+			return &gossipv1.Session{Dots: []*gossipv1.Dot{{Origin: &gossipv1.Origin{NodeId: "a", Generation: generation}, Sequence: sequence}}}
+		}
+		blocks, origins = append(blocks, write(1, 1+number*sequenceBlock)), append(origins, write(1+number, 1))
+	}
+	if merged := MergeReceipts(blocks...); checkProvable(merged) != nil || len(merged.Complete) == 0 {
+		t.Fatalf("the later blocks of an origin do not stand for its first one: %v", merged.Complete)
+	}
+	if err := checkProvable(MergeReceipts(MergeReceipts(origins...))); Reason(err) != "SESSION_LOST" {
+		t.Fatalf("a wait gets %v", err)
+	}
+}

@@ -133,7 +133,7 @@ class Receipt:
     def build_token(self, session: Session) -> Session:
         """Return a token of these writes, which also covers a session."""
         writes = self._log.summarize()
-        _, complete = join((), (*writes.complete, *session.complete))
+        _, complete = join((), (*session.complete, *writes.complete))  # so that only reads can be dropped
         dots = tuple(dict.fromkeys((*writes.dots, *session.dots)))
         # The log has all events of the session, and more exactly.
         return Session(session.clock, dots[-MAX_ENTRIES:], complete, writes.events)
@@ -142,11 +142,12 @@ class Receipt:
         """Return the token for a wait.
 
         Raises:
-            SessionLostError: the outcome of a write is unknown.
+            SessionLostError: the outcome of a write is unknown, or the log may have forgotten one.
         """
-        if self.has_unknown_write:
+        if self.has_unknown_write or len(self._log.summarize().complete) >= MAX_ENTRIES:
+            cause = "has ended with an unknown outcome" if self.has_unknown_write else "no longer fits into the receipt"
             raise SessionLostError(
-                f"a write has ended with an unknown outcome, so no wait for copies can prove it. {LOSS_ADVICE}",
+                f"a write {cause}, so no wait for copies can prove it. {LOSS_ADVICE}",
                 reason=Reason.SESSION_LOST,
                 metadata={"lost": "", "lost_count": "0"},
             )

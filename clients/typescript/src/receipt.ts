@@ -29,14 +29,16 @@ export class Receipt {
     const dots = this.#sequences.list();
     const complete = new Sequences().advance(dots).list();
     const events = [...this.#events.values()];
-    return this.#clock === undefined
+    const isPartial = this.hasUnknownWrite || this.#sequences.isPartial;
+    return this.#clock === undefined && !isPartial
       ? undefined
-      : create(SessionSchema, { clock: this.#clock, dots, complete, events });
+      : create(SessionSchema, { clock: this.#clock, dots, complete, events, isPartial });
   }
 
   /** Adds the `session` of a stub's response, or of another receipt. */
   add(session: Session | undefined): this {
     if (!session) return this;
+    if (session.isPartial) this.hasUnknownWrite = true;
     if (session.clock >= (this.#clock ?? 0n)) this.#clock = session.clock;
     this.#sequences.advance([...session.dots, ...session.complete]);
     // A session that the application has stored may predate this field.
@@ -89,11 +91,11 @@ export async function trackWrite<R extends object>(
   }
 }
 
-/** Throws if a wait for the receipt would leave out a write that may be in effect. */
-export function checkProvable(receipt: Receipt | undefined): void {
-  if (!receipt?.hasUnknownWrite) return;
+/** Throws if a wait for a session would leave out a write that may be in effect. A node of release 0.12.0 would not. */
+export function checkProvable(session: { isPartial?: boolean } | undefined): void {
+  if (!session?.isPartial) return;
   const message =
-    "a write of this receipt has an unknown outcome, so no wait for copies can prove it; " +
+    "a write of this receipt has an unknown outcome or no longer fits into it, so no wait for copies can prove it; " +
     "repeat the writes through `withCopies()`, or with a new receipt";
   throw new GossipError(message, status.DATA_LOSS, { reason: "SESSION_LOST" });
 }

@@ -2,6 +2,8 @@
 import type { Dot } from "./gen/gossip/v1/common_pb.js";
 
 export class Sequences {
+  /** Whether it has forgotten a dot for which no later one of its origin stands. */
+  isPartial = false;
   /** Ordered by their last advance. */
   readonly #dots = new Map<string, Dot>();
 
@@ -25,9 +27,10 @@ export class Sequences {
       this.#dots.delete(key);
       this.#dots.set(key, dot);
     }
-    for (const key of this.#dots.keys()) {
+    for (const [key, dot] of this.#dots) {
       if (this.#dots.size <= this.limit) break;
       this.#dots.delete(key);
+      this.isPartial ||= !this.list().some((one) => nameOrigin(one) === nameOrigin(dot) && one.sequence > dot.sequence);
     }
     return this;
   }

@@ -100,3 +100,20 @@ test("an upload whose source fails makes the waits of its receipt fail", async (
   await assert.rejects(client.stub(method.parent).putMany(read(), { receipt }), /damaged/);
   await assert.rejects(client.waitForCopies({ receipt }), { reason: "SESSION_LOST" });
 });
+
+test("a receipt that has forgotten an origin fails every wait, also as a part of another receipt", async () => {
+  Object.assign(node, { writeFailure: undefined, waitFailure: undefined });
+  const [blocks, origins] = [new Receipt(), new Receipt()];
+  const write = (generation, sequence) => ({
+    clock: 1n,
+    dots: [{ origin: { nodeId: "a", generation }, sequence }],
+    complete: [],
+  });
+  for (let number = 0n; number <= 500n; number++) {
+    blocks.add(write(1n, 1n + 8192n * number));
+    origins.add(write(1n + number, 1n));
+  }
+  await client.waitForCopies({ receipt: blocks });
+  for (const receipt of [origins, new Receipt().add(origins.session)])
+    await assert.rejects(client.waitForCopies({ receipt }), { reason: "SESSION_LOST" });
+});

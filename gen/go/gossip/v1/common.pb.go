@@ -548,7 +548,10 @@ type Session struct {
 	Complete []*Dot `protobuf:"bytes,3,rep,name=complete,proto3" json:"complete,omitempty"`
 	// The events among the writes. Only Publish sets this, and only WaitForCopies uses it. At most 1,000. Drop
 	// ranges only to stay at that number: WaitForCopies reports a full list as lost, because it may be incomplete.
-	Events        []*EventRange `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
+	Events []*EventRange `protobuf:"bytes,4,rep,name=events,proto3" json:"events,omitempty"`
+	// Whether the token leaves out a write: one whose outcome is unknown, or the writes of an origin that no longer fitted.
+	// Only clients set this. WaitForCopies then fails with SESSION_LOST. A merged token has it if either token has.
+	IsPartial     bool `protobuf:"varint,5,opt,name=is_partial,json=isPartial,proto3" json:"is_partial,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -609,6 +612,13 @@ func (x *Session) GetEvents() []*EventRange {
 		return x.Events
 	}
 	return nil
+}
+
+func (x *Session) GetIsPartial() bool {
+	if x != nil {
+		return x.IsPartial
+	}
+	return false
 }
 
 // All events of an origin in a range of its sequences, both ends included.
@@ -942,12 +952,14 @@ const file_gossip_v1_common_proto_rawDesc = "" +
 	"generation\"L\n" +
 	"\x03Dot\x12)\n" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
-	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\x9e\x01\n" +
+	"\bsequence\x18\x02 \x01(\x04R\bsequence\"\xbd\x01\n" +
 	"\aSession\x12\x14\n" +
 	"\x05clock\x18\x01 \x01(\x04R\x05clock\x12\"\n" +
 	"\x04dots\x18\x02 \x03(\v2\x0e.gossip.v1.DotR\x04dots\x12*\n" +
 	"\bcomplete\x18\x03 \x03(\v2\x0e.gossip.v1.DotR\bcomplete\x12-\n" +
-	"\x06events\x18\x04 \x03(\v2\x15.gossip.v1.EventRangeR\x06events\"a\n" +
+	"\x06events\x18\x04 \x03(\v2\x15.gossip.v1.EventRangeR\x06events\x12\x1d\n" +
+	"\n" +
+	"is_partial\x18\x05 \x01(\bR\tisPartial\"a\n" +
 	"\n" +
 	"EventRange\x12)\n" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x14\n" +

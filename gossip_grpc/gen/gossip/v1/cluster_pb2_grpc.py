@@ -230,7 +230,7 @@ class ClusterServiceServicer:
         2. Also keep the highest sequence for each origin and each value of `sequence / 8192`, and send these in `dots`. A
         node that keeps its generation after a crash skips more sequences than that, so later writes cannot hide a lost
         one.
-        3. After a write with an unknown outcome, fail every wait for that token.
+        3. After a write with an unknown outcome, or when an origin no longer fits, set `is_partial`, and fail every wait.
         4. A call without `session` concerns one node. Do not retry it at another address.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)

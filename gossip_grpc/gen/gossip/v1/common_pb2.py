@@ -26,7 +26,7 @@ from google.protobuf import descriptor_pb2 as google_dot_protobuf_dot_descriptor
 from google.protobuf import duration_pb2 as google_dot_protobuf_dot_duration__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16gossip/v1/common.proto\x12\tgossip.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"/\n\x05Value\x12\x0e\n\x04text\x18\x01 \x01(\tH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x42\x06\n\x04kind\"-\n\x06Origin\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ngeneration\x18\x02 \x01(\x04\":\n\x03\x44ot\x12!\n\x06origin\x18\x01 \x01(\x0b\x32\x11.gossip.v1.Origin\x12\x10\n\x08sequence\x18\x02 \x01(\x04\"\x7f\n\x07Session\x12\r\n\x05\x63lock\x18\x01 \x01(\x04\x12\x1c\n\x04\x64ots\x18\x02 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12 \n\x08\x63omplete\x18\x03 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12%\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x15.gossip.v1.EventRange\"L\n\nEventRange\x12!\n\x06origin\x18\x01 \x01(\x0b\x32\x11.gossip.v1.Origin\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\x04\",\n\rSequenceRange\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\x0c\n\x04last\x18\x02 \x01(\x04\"\xcb\x01\n\tSyncState\x12%\n\x06status\x18\x01 \x01(\x0e\x32\x15.gossip.v1.SyncStatus\x12\x12\n\nhas_synced\x18\x02 \x01(\x08\x12\x14\n\x0chas_majority\x18\x03 \x01(\x08\x12\x10\n\x08isolated\x18\x04 \x01(\x08\x12&\n\x03\x61ge\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\treachable\x18\x06 \x01(\r\x12\x0f\n\x07members\x18\x07 \x01(\r\x12\x0f\n\x07problem\x18\x08 \x01(\t\"d\n\nMethodRule\x12\x1f\n\x05right\x18\x01 \x01(\x0e\x32\x10.gossip.v1.Right\x12\x1f\n\x05retry\x18\x02 \x01(\x0e\x32\x10.gossip.v1.Retry\x12\x14\n\x0c\x63\x61rries_data\x18\x03 \x01(\x08*T\n\nDurability\x12\x1a\n\x16\x44URABILITY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x44URABILITY_MEMORY\x10\x01\x12\x13\n\x0f\x44URABILITY_DISK\x10\x02*\xde\x01\n\nSyncStatus\x12\x1b\n\x17SYNC_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13SYNC_STATUS_SYNCING\x10\x01\x12\x17\n\x13SYNC_STATUS_GAVE_UP\x10\x02\x12\x18\n\x14SYNC_STATUS_ISOLATED\x10\x03\x12\x18\n\x14SYNC_STATUS_MINORITY\x10\x04\x12\x1b\n\x17SYNC_STATUS_CATCHING_UP\x10\x05\x12\x17\n\x13SYNC_STATUS_IN_SYNC\x10\x06\x12\x17\n\x13SYNC_STATUS_STOPPED\x10\x07*\x89\x03\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x17\n\x13RIGHT_AUTHENTICATED\x10\x01\x12\x0f\n\x0bRIGHT_ADMIN\x10\x02\x12\x12\n\x0eRIGHT_READ_KEY\x10\x03\x12\x15\n\x11RIGHT_READ_PREFIX\x10\x04\x12\x13\n\x0fRIGHT_WRITE_KEY\x10\x05\x12\x17\n\x13RIGHT_WRITE_ENTRIES\x10\x06\x12\x11\n\rRIGHT_PUBLISH\x10\x07\x12\x13\n\x0fRIGHT_SUBSCRIBE\x10\x08\x12\x12\n\x0eRIGHT_REGISTER\x10\t\x12\x11\n\rRIGHT_RESOLVE\x10\n\x12\x1b\n\x17RIGHT_READ_WRITE_PREFIX\x10\x0b\x12\r\n\tRIGHT_ASK\x10\x0c\x12\x11\n\rRIGHT_RESPOND\x10\r\x12\x19\n\x15RIGHT_CHECK_AND_WRITE\x10\x14\x12\x13\n\x0fRIGHT_HOLD_LOCK\x10\x15\x12\x13\n\x0fRIGHT_READ_LOCK\x10\x16\x12\x13\n\x0fRIGHT_READ_KEYS\x10\x17*\x8b\x01\n\x05Retry\x12\x15\n\x11RETRY_UNSPECIFIED\x10\x00\x12\x13\n\x0fRETRY_READ_ONLY\x10\x01\x12\x14\n\x10RETRY_IDEMPOTENT\x10\x02\x12\x19\n\x15RETRY_WITH_REQUEST_ID\x10\x03\x12\x0f\n\x0bRETRY_NEVER\x10\x04\x12\x14\n\x10RETRY_NODE_LOCAL\x10\x05:E\n\x04rule\x12\x1e.google.protobuf.MethodOptions\x18\xee\xec\x04 \x01(\x0b\x32\x15.gossip.v1.MethodRuleBZ\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x16gossip/v1/common.proto\x12\tgossip.v1\x1a google/protobuf/descriptor.proto\x1a\x1egoogle/protobuf/duration.proto\"/\n\x05Value\x12\x0e\n\x04text\x18\x01 \x01(\tH\x00\x12\x0e\n\x04\x64\x61ta\x18\x02 \x01(\x0cH\x00\x42\x06\n\x04kind\"-\n\x06Origin\x12\x0f\n\x07node_id\x18\x01 \x01(\t\x12\x12\n\ngeneration\x18\x02 \x01(\x04\":\n\x03\x44ot\x12!\n\x06origin\x18\x01 \x01(\x0b\x32\x11.gossip.v1.Origin\x12\x10\n\x08sequence\x18\x02 \x01(\x04\"\x93\x01\n\x07Session\x12\r\n\x05\x63lock\x18\x01 \x01(\x04\x12\x1c\n\x04\x64ots\x18\x02 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12 \n\x08\x63omplete\x18\x03 \x03(\x0b\x32\x0e.gossip.v1.Dot\x12%\n\x06\x65vents\x18\x04 \x03(\x0b\x32\x15.gossip.v1.EventRange\x12\x12\n\nis_partial\x18\x05 \x01(\x08\"L\n\nEventRange\x12!\n\x06origin\x18\x01 \x01(\x0b\x32\x11.gossip.v1.Origin\x12\r\n\x05\x66irst\x18\x02 \x01(\x04\x12\x0c\n\x04last\x18\x03 \x01(\x04\",\n\rSequenceRange\x12\r\n\x05\x66irst\x18\x01 \x01(\x04\x12\x0c\n\x04last\x18\x02 \x01(\x04\"\xcb\x01\n\tSyncState\x12%\n\x06status\x18\x01 \x01(\x0e\x32\x15.gossip.v1.SyncStatus\x12\x12\n\nhas_synced\x18\x02 \x01(\x08\x12\x14\n\x0chas_majority\x18\x03 \x01(\x08\x12\x10\n\x08isolated\x18\x04 \x01(\x08\x12&\n\x03\x61ge\x18\x05 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x11\n\treachable\x18\x06 \x01(\r\x12\x0f\n\x07members\x18\x07 \x01(\r\x12\x0f\n\x07problem\x18\x08 \x01(\t\"d\n\nMethodRule\x12\x1f\n\x05right\x18\x01 \x01(\x0e\x32\x10.gossip.v1.Right\x12\x1f\n\x05retry\x18\x02 \x01(\x0e\x32\x10.gossip.v1.Retry\x12\x14\n\x0c\x63\x61rries_data\x18\x03 \x01(\x08*T\n\nDurability\x12\x1a\n\x16\x44URABILITY_UNSPECIFIED\x10\x00\x12\x15\n\x11\x44URABILITY_MEMORY\x10\x01\x12\x13\n\x0f\x44URABILITY_DISK\x10\x02*\xde\x01\n\nSyncStatus\x12\x1b\n\x17SYNC_STATUS_UNSPECIFIED\x10\x00\x12\x17\n\x13SYNC_STATUS_SYNCING\x10\x01\x12\x17\n\x13SYNC_STATUS_GAVE_UP\x10\x02\x12\x18\n\x14SYNC_STATUS_ISOLATED\x10\x03\x12\x18\n\x14SYNC_STATUS_MINORITY\x10\x04\x12\x1b\n\x17SYNC_STATUS_CATCHING_UP\x10\x05\x12\x17\n\x13SYNC_STATUS_IN_SYNC\x10\x06\x12\x17\n\x13SYNC_STATUS_STOPPED\x10\x07*\x89\x03\n\x05Right\x12\x15\n\x11RIGHT_UNSPECIFIED\x10\x00\x12\x17\n\x13RIGHT_AUTHENTICATED\x10\x01\x12\x0f\n\x0bRIGHT_ADMIN\x10\x02\x12\x12\n\x0eRIGHT_READ_KEY\x10\x03\x12\x15\n\x11RIGHT_READ_PREFIX\x10\x04\x12\x13\n\x0fRIGHT_WRITE_KEY\x10\x05\x12\x17\n\x13RIGHT_WRITE_ENTRIES\x10\x06\x12\x11\n\rRIGHT_PUBLISH\x10\x07\x12\x13\n\x0fRIGHT_SUBSCRIBE\x10\x08\x12\x12\n\x0eRIGHT_REGISTER\x10\t\x12\x11\n\rRIGHT_RESOLVE\x10\n\x12\x1b\n\x17RIGHT_READ_WRITE_PREFIX\x10\x0b\x12\r\n\tRIGHT_ASK\x10\x0c\x12\x11\n\rRIGHT_RESPOND\x10\r\x12\x19\n\x15RIGHT_CHECK_AND_WRITE\x10\x14\x12\x13\n\x0fRIGHT_HOLD_LOCK\x10\x15\x12\x13\n\x0fRIGHT_READ_LOCK\x10\x16\x12\x13\n\x0fRIGHT_READ_KEYS\x10\x17*\x8b\x01\n\x05Retry\x12\x15\n\x11RETRY_UNSPECIFIED\x10\x00\x12\x13\n\x0fRETRY_READ_ONLY\x10\x01\x12\x14\n\x10RETRY_IDEMPOTENT\x10\x02\x12\x19\n\x15RETRY_WITH_REQUEST_ID\x10\x03\x12\x0f\n\x0bRETRY_NEVER\x10\x04\x12\x14\n\x10RETRY_NODE_LOCAL\x10\x05:E\n\x04rule\x12\x1e.google.protobuf.MethodOptions\x18\xee\xec\x04 \x01(\x0b\x32\x15.gossip.v1.MethodRuleBZ\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -34,28 +34,28 @@ _builder.BuildTopDescriptorsAndMessages(DESCRIPTOR, 'gossip_grpc.gen.gossip.v1.c
 if not _descriptor._USE_C_DESCRIPTORS:
   _globals['DESCRIPTOR']._loaded_options = None
   _globals['DESCRIPTOR']._serialized_options = b'\n\014io.gossip.v1P\001Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\252\002\tGossip.V1'
-  _globals['_DURABILITY']._serialized_start=820
-  _globals['_DURABILITY']._serialized_end=904
-  _globals['_SYNCSTATUS']._serialized_start=907
-  _globals['_SYNCSTATUS']._serialized_end=1129
-  _globals['_RIGHT']._serialized_start=1132
-  _globals['_RIGHT']._serialized_end=1525
-  _globals['_RETRY']._serialized_start=1528
-  _globals['_RETRY']._serialized_end=1667
+  _globals['_DURABILITY']._serialized_start=841
+  _globals['_DURABILITY']._serialized_end=925
+  _globals['_SYNCSTATUS']._serialized_start=928
+  _globals['_SYNCSTATUS']._serialized_end=1150
+  _globals['_RIGHT']._serialized_start=1153
+  _globals['_RIGHT']._serialized_end=1546
+  _globals['_RETRY']._serialized_start=1549
+  _globals['_RETRY']._serialized_end=1688
   _globals['_VALUE']._serialized_start=103
   _globals['_VALUE']._serialized_end=150
   _globals['_ORIGIN']._serialized_start=152
   _globals['_ORIGIN']._serialized_end=197
   _globals['_DOT']._serialized_start=199
   _globals['_DOT']._serialized_end=257
-  _globals['_SESSION']._serialized_start=259
-  _globals['_SESSION']._serialized_end=386
-  _globals['_EVENTRANGE']._serialized_start=388
-  _globals['_EVENTRANGE']._serialized_end=464
-  _globals['_SEQUENCERANGE']._serialized_start=466
-  _globals['_SEQUENCERANGE']._serialized_end=510
-  _globals['_SYNCSTATE']._serialized_start=513
-  _globals['_SYNCSTATE']._serialized_end=716
-  _globals['_METHODRULE']._serialized_start=718
-  _globals['_METHODRULE']._serialized_end=818
+  _globals['_SESSION']._serialized_start=260
+  _globals['_SESSION']._serialized_end=407
+  _globals['_EVENTRANGE']._serialized_start=409
+  _globals['_EVENTRANGE']._serialized_end=485
+  _globals['_SEQUENCERANGE']._serialized_start=487
+  _globals['_SEQUENCERANGE']._serialized_end=531
+  _globals['_SYNCSTATE']._serialized_start=534
+  _globals['_SYNCSTATE']._serialized_end=737
+  _globals['_METHODRULE']._serialized_start=739
+  _globals['_METHODRULE']._serialized_end=839
 # @@protoc_insertion_point(module_scope)

@@ -326,8 +326,13 @@ class Session(_message.Message):
     DOTS_FIELD_NUMBER: _builtins.int
     COMPLETE_FIELD_NUMBER: _builtins.int
     EVENTS_FIELD_NUMBER: _builtins.int
+    IS_PARTIAL_FIELD_NUMBER: _builtins.int
     clock: _builtins.int
     """The greatest Lamport clock of the writes. At most 2^62."""
+    is_partial: _builtins.bool
+    """Whether the token leaves out a write: one whose outcome is unknown, or the writes of an origin that no longer fitted.
+    Only clients set this. WaitForCopies then fails with SESSION_LOST. A merged token has it if either token has.
+    """
     @_builtins.property
     def dots(self) -> _containers.RepeatedCompositeFieldContainer[Global___Dot]:
         """Individual writes, in any order. At most 1,000."""
@@ -349,10 +354,11 @@ class Session(_message.Message):
         dots: _abc.Iterable[Global___Dot] | None = ...,
         complete: _abc.Iterable[Global___Dot] | None = ...,
         events: _abc.Iterable[Global___EventRange] | None = ...,
+        is_partial: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "complete", b"complete", "dots", b"dots", "events", b"events"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["clock", b"clock", "complete", b"complete", "dots", b"dots", "events", b"events", "is_partial", b"is_partial"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

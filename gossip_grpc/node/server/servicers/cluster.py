@@ -21,7 +21,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import MAX_NAME_LENGTH
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.session import Session
-from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.errors import LocalError, LostError, Reason
 from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2,
     cluster_pb2_grpc,
@@ -334,6 +334,11 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             raise LocalError(f"durability is {request.durability}; give MEMORY (1) or DISK (2)", field="durability")
         if len(request.zone) > MAX_NAME_LENGTH:
             raise LocalError(f"zone must have at most {MAX_NAME_LENGTH} characters", field="zone")
+        if request.session.is_partial:
+            raise LostError(
+                "the session leaves out a write, so no wait for copies can prove it; repeat the writes",
+                metadata={"lost": "", "lost_count": "0"},
+            )
         node.sessions.check_joined()
         writes = common.decode_session(request.session)
         await node.sessions.wait_for_proof(writes, deadline - node.driver.now())

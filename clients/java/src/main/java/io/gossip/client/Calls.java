@@ -82,9 +82,6 @@ final class Calls {
     } catch (GossipException invalid) {
       return CompletableFuture.failedFuture(invalid);
     }
-    if (given instanceof ClusterServiceWaitForCopiesRequest wait && !wait.hasSession() && concern.hasUnknownWrite()) {
-      return CompletableFuture.failedFuture(WriteConcern.describeUnknownWrite());
-    }
     Q request = given;
     boolean canRepeat = rule == Retry.RETRY_READ_ONLY || rule == Retry.RETRY_IDEMPOTENT || rule == Retry.RETRY_WITH_REQUEST_ID;
     if (rule == Retry.RETRY_WITH_REQUEST_ID) {
@@ -92,6 +89,9 @@ final class Calls {
     }
     if (request instanceof Message message) { // also a write: a delete does nothing at a node that still lacks the key
       request = (Q) concern.addSession(message);
+    }
+    if (request instanceof ClusterServiceWaitForCopiesRequest wait && wait.getSession().getIsPartial()) { // a node of release 0.12.0 would confirm it
+      return CompletableFuture.failedFuture(WriteConcern.describeUnknownWrite());
     }
     if (request instanceof ClusterServiceWaitForCopiesRequest wait && !wait.hasSession()) {
       if (!wait.getAllWrites()) {

@@ -15,7 +15,7 @@ public final class Receipt {
 
   /** Returns the writes as the {@code session} of a request. Empty before the first write. */
   public Optional<Session> session() {
-    return writes.toSession();
+    return writes.toSession(unknownWrites.get() > 0);
   }
 
   /** Adds the {@code session} of a response, or of another receipt. */

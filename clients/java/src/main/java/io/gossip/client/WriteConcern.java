@@ -49,14 +49,9 @@ record WriteConcern(Receipt receipt, ClusterServiceWaitForCopiesRequest copies) 
     }
   }
 
-  /** Whether a wait for the receipt would leave out a write that may be in effect. */
-  boolean hasUnknownWrite() {
-    return receipt != null && receipt.unknownWrites.get() > 0;
-  }
-
   static GossipException describeUnknownWrite() {
     var status = com.google.rpc.Status.newBuilder().setCode(Code.DATA_LOSS_VALUE)
-        .setMessage("a write of this receipt has an unknown outcome, so no wait for copies can prove it; "
+        .setMessage("a write of this receipt has an unknown outcome or no longer fits into it, so no wait for copies can prove it; "
             + "repeat the writes through withCopies, or through withReceipt with a new receipt")
         .addDetails(Any.pack(ErrorInfo.newBuilder().setDomain("gossip-grpc").setReason("SESSION_LOST").build()));
     return GossipException.from(StatusProto.toStatusRuntimeException(status.build()));

@@ -24,21 +24,25 @@ final class WriteLog {
   private final Map<Origin, EventRange> events = new LinkedHashMap<>();
   private long clock;
   private boolean isUsed; // also by a write that changed nothing, such as the delete of a missing key
+  private boolean isPartial; // whether it leaves out a write
 
-  synchronized Optional<Session> toSession() {
+  synchronized Optional<Session> toSession(boolean hasUnknownWrite) {
     var latest = new HashMap<Origin, Dot>();
     lastWrites.values().forEach(dot -> latest.merge(dot.getOrigin(), dot, WriteLog::later));
     var session = Session.newBuilder().setClock(clock).addAllDots(lastWrites.values()).addAllComplete(latest.values());
-    return isUsed ? Optional.of(session.addAllEvents(events.values()).build()) : Optional.empty();
+    session.addAllEvents(events.values()).setIsPartial(isPartial || hasUnknownWrite);
+    return isUsed || hasUnknownWrite ? Optional.of(session.build()) : Optional.empty();
   }
 
   synchronized void merge(Session session) {
     isUsed = true;
+    isPartial |= session.getIsPartial();
     clock = Math.max(clock, session.getClock());
     Stream.concat(session.getDotsList().stream(), session.getCompleteList().stream())
         .forEach(dot -> lastWrites.merge(new Block(dot.getOrigin(), dot.getSequence() / BLOCK_SEQUENCES), dot, WriteLog::later));
     while (lastWrites.size() > MAX_BLOCKS) {
-      lastWrites.remove(lastWrites.keySet().iterator().next());
+      Dot oldest = lastWrites.remove(lastWrites.keySet().iterator().next());
+      isPartial |= lastWrites.values().stream().noneMatch(dot -> dot.getOrigin().equals(oldest.getOrigin()) && dot.getSequence() > oldest.getSequence());
     }
     session.getEventsList().forEach(range -> events.merge(range.getOrigin(), range, WriteLog::span));
     while (events.size() > MAX_EVENTS) {

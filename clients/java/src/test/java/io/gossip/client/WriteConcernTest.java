@@ -166,6 +166,21 @@ class WriteConcernTest {
     writeStatus = Status.OK;
     write(request, method);
     assertEquals("SESSION_LOST", assertThrows(GossipException.class, () -> request.waitForCopies(1)).reason());
+    var heir = client.withReceipt(new Receipt().add(receipt.session().orElseThrow()));
+    assertEquals("SESSION_LOST", assertThrows(GossipException.class, () -> heir.waitForCopies(1)).reason());
+  }
+
+  @Test
+  void aReceiptIsPartialOnlyOnceItHasForgottenAnOrigin() {
+    Receipt blocks = new Receipt();
+    Receipt origins = new Receipt();
+    for (int number = 0; number <= 500; number++) {
+      var dot = WRITTEN.getDots(0);
+      blocks.add(Session.newBuilder().addDots(dot.toBuilder().setSequence(1 + 8192L * number)).build());
+      origins.add(Session.newBuilder().addDots(dot.toBuilder().setOrigin(dot.getOrigin().toBuilder().setGeneration(1 + number))).build());
+    }
+    client.withReceipt(blocks).waitForCopies(1);
+    assertEquals("SESSION_LOST", assertThrows(GossipException.class, () -> client.withReceipt(origins).waitForCopies(1)).reason());
   }
 
   @Test
