@@ -36,7 +36,7 @@ def derive_site_prefix() -> str:
 
 
 def derive_asgi_prefix(app: Any) -> str:
-    """Return a prefix from an application's routes, or else from its code.
+    """Return a prefix from an application's title and routes, or else from its code.
 
     Raises:
         ConfigError: the application has neither, because it is an object of a framework that is unknown here.
@@ -44,7 +44,7 @@ def derive_asgi_prefix(app: Any) -> str:
     for _ in range(_MAX_MIDDLEWARES):
         app = getattr(app, "__self__", app)  # such as Quart's `asgi_app`
         if hasattr(app, "routes") or hasattr(app, "url_map"):
-            return build_prefix(_list_routes(app))
+            return build_prefix(getattr(app, "title", ""), _list_routes(app))
         if not callable(inner := getattr(app, "app", None)):
             break
         app = inner
@@ -62,6 +62,10 @@ def derive_asgi_prefix(app: Any) -> str:
     return build_prefix(code.__qualname__, source)
 
 
+def _name_handler(handler: object) -> str:
+    return f"{getattr(handler, 'title', '')} {getattr(handler, '__qualname__', type(handler).__qualname__)}"
+
+
 def _list_routes(app: Any) -> list[tuple[str, str]]:
     """Return the paths and names of the routes of Starlette, FastAPI, Litestar or Quart, with the included ones."""
     if hasattr(app, "url_map"):
@@ -69,6 +73,7 @@ def _list_routes(app: Any) -> list[tuple[str, str]]:
     found = []
     for route in routes if isinstance(routes := getattr(app, "routes", None), list | tuple) else ():
         path = str(getattr(route, "path", ""))
-        found.append((path, str(getattr(route, "name", ""))))
+        handler = getattr(route, "endpoint", None) or getattr(route, "app", None)  # the latter if it is mounted
+        found.append((path, f"{getattr(route, 'name', '')} {_name_handler(handler)}"))
         found += [(path + below, name) for below, name in _list_routes(getattr(route, "original_router", route))]
     return sorted(found)

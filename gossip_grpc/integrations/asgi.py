@@ -63,7 +63,7 @@ class RateLimitMiddleware:
         on_outage: what the limiter does while no node is reachable.
         timeout: seconds that a request waits for a node before `on_outage` applies.
         key_prefix: the prefix of the counters. Applications with the same prefix and rate share their limits.
-            Default: `ratelimit/` and a hash of the application's routes.
+            Default: `ratelimit/` and a hash of the application's title and routes.
 
     Raises:
         ConfigError: an argument is invalid. With `add_middleware`, the application's startup fails instead.
@@ -95,6 +95,7 @@ class RateLimitMiddleware:
         if not callable(self._key):
             raise ConfigError(f"key must be a function of the ASGI scope, not {key!r}")
         make_rule(1, 1, sliding)  # validates the flag
+        self._is_prefix_provisional = key_prefix is None  # the application may still get routes
         key_prefix = derive_asgi_prefix(app) if key_prefix is None else key_prefix
         http_limits.check_key_prefix(key_prefix)
         if client and not hasattr(client, "counter"):
@@ -106,9 +107,20 @@ class RateLimitMiddleware:
             if embedded is None
             else partial(http_limits.open_host_limiter, embedded)
         )
-        self._new_limiter = partial(new_limiter, key_prefix, on_outage=on_outage, timeout=timeout)
-        self._counter = http_limits.RequestCounter(self._new_limiter(), key_prefix, sliding=sliding)
+        self._new_limiter = partial(new_limiter, on_outage=on_outage, timeout=timeout)
+        self._sliding = sliding
+        self._open_counter(key_prefix)
         _warn_about_inner_cors(app)
+
+    def _open_counter(self, key_prefix: str) -> None:
+        self._key_prefix = key_prefix
+        self._counter = http_limits.RequestCounter(self._new_limiter(key_prefix), key_prefix, sliding=self._sliding)
+
+    async def _settle_prefix(self) -> None:
+        self._is_prefix_provisional, unused = False, self._counter.limiter
+        if (key_prefix := derive_asgi_prefix(self.app)) != self._key_prefix:
+            self._open_counter(key_prefix)
+            await asyncio.to_thread(unused.close)
 
     async def __call__(self, scope: _Scope, receive: _Receive, send: _Send) -> None:
         """Handle one ASGI connection."""
@@ -125,6 +137,8 @@ class RateLimitMiddleware:
             client = await client
         if client is None:
             return await self.app(scope, receive, send)
+        if self._is_prefix_provisional:
+            await self._settle_prefix()
         request = _summarize_request(scope)
         for rate in self._rates:
             key = rate.build_key("site", client)
@@ -151,7 +165,7 @@ class RateLimitMiddleware:
         message = await receive()
         if message["type"] == "lifespan.shutdown":
             # A test client may start the application again.
-            limiter, self._counter.limiter = self._counter.limiter, self._new_limiter()
+            limiter, self._counter.limiter = self._counter.limiter, self._new_limiter(self._key_prefix)
             await asyncio.to_thread(limiter.close)
         return message
 

@@ -3,8 +3,10 @@
 import pytest
 from django.conf import LazySettings
 from fastapi import APIRouter, FastAPI
+from starlette.applications import Starlette
 from starlette.middleware.gzip import GZipMiddleware
 from starlette.responses import Response
+from starlette.routing import Mount
 
 from gossip_grpc import Client, ConfigError
 from gossip_grpc.integrations.asgi import RateLimitMiddleware
@@ -36,10 +38,18 @@ async def is_admitted(app) -> bool:
     return sent[0]["status"] != 429
 
 
-@pytest.mark.parametrize("kind", ["function", "wrapped", "added"])
+@pytest.mark.parametrize("kind", ["function", "wrapped", "added", "titled", "mounted", "late routes"])
 async def test_only_the_workers_of_one_application_share_a_limit(node, kind):
     def start_worker(name):
         options = {"rate": "1/year", "client": client, "timeout": DEADLINE}
+        if kind == "titled":
+            return RateLimitMiddleware(FastAPI(title=name.__name__), **options)
+        if kind == "mounted":
+            return RateLimitMiddleware(Starlette(routes=[Mount("/", name)]), **options)
+        if kind == "late routes":
+            wrapped = RateLimitMiddleware(app := FastAPI(), **options)
+            app.get(f"/{name.__name__}")(lambda: "")
+            return wrapped
         if kind == "added":
             (app := build_api(f"/{name.__name__}")).add_middleware(RateLimitMiddleware, **options)
             return app
