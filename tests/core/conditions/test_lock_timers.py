@@ -57,6 +57,34 @@ def test_renewals_change_no_disk(world):
     assert [host.store.promise for host in world.live_hosts()] == promises
 
 
+def test_a_change_of_the_voters_restarts_no_timer(world):
+    acquire(world, "dead", ttl=15_000)
+    for at in (4.0, 8.0, 12.0):
+        world.run_until(at)
+        voters = world.hosts["n1"].store.promise.voters
+        act(world, "crash n3 disk; restart n3")
+        wait_until(world, lambda voters=voters: world.hosts["n1"].store.promise.voters != voters)
+    world.run_until(15.9)
+    assert list_records(world)
+    world.run_until(16.3)
+    assert not list_records(world)
+
+
+def test_a_member_that_has_not_noticed_a_rival_honours_its_renewals(world, monkeypatch):
+    hold = acquire(world, "me", ttl=9_000).hold
+    world.run_until(7.0)
+    rival = world.hosts["n2"].engine.conditions
+    with monkeypatch.context() as patch:
+        patch.setattr(rival, "route_call", lambda: "n2")
+        patch.setattr(rival.order, "select_member", lambda: "n2")
+        renewal = renew(world, {"job": hold}, "n2")
+        wait_until(world, lambda: renewal.outcome is Outcome.CONFIRMED)
+    assert renewal.failed_tokens == []
+    act(world, "crash n2 disk")
+    world.run_until(15.0)
+    assert list_records(world)
+
+
 def test_a_member_that_reaches_no_quorum_renews_nothing_and_ends_nothing(world):
     hold = acquire(world, "me", ttl=1_000).hold
     act(world, "cut n1 | n2 n3")
