@@ -7,12 +7,13 @@ some member is always dead would never free a share.
 
 from __future__ import annotations
 
-from collections import deque
-
 from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.replica.store import Store
+
+MAX_CLOCKS = 32
+"""The most past readings of the clock that are kept. The older ones are thinned out."""
 
 
 class Absences:
@@ -28,7 +29,7 @@ class Absences:
         self._period = period
         self._max_delay = reap_after + 3 * period  # a member that keeps crashing is neither back nor reaped
         self._absences: dict[str, tuple[float, float]] = {}  # when each member was first and last unreachable
-        self._clocks = deque([(store.now, 0)])  # times, each with the Lamport clock of that time
+        self._clocks = [(store.now, 0)]  # times, each with the Lamport clock of that time
 
     def update(self, now: float) -> None:
         """Record the members that are unreachable now, and drop those that have caught up or were reaped."""
@@ -41,8 +42,10 @@ class Absences:
                 del self._absences[name]
         if now >= self._clocks[-1][0] + self._period:
             self._clocks.append((now, store.clock.time))
+            if len(self._clocks) > MAX_CLOCKS:  # sparser ones give an earlier horizon, which is safe
+                del self._clocks[1 : MAX_CLOCKS // 2 : 2]
             if self._clocks[1][0] < now - self._max_delay:
-                self._clocks.popleft()
+                del self._clocks[0]
 
     def horizon(self, now: float) -> float:
         """Return the Lamport clock up to which the absent members have received all writes; infinite without any."""
