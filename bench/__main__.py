@@ -18,6 +18,7 @@ from bench import (
     failures,
     fleet,
     full_load,
+    holds,
     items,
     joins,
     large_values,
@@ -53,6 +54,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         updates.BENCHMARK,
         contention.BENCHMARK,
         locks.BENCHMARK,
+        holds.BENCHMARK,
         stores.BENCHMARK,
         write_budget.BENCHMARK,
         # Many clients

@@ -31,7 +31,7 @@ TTL = 2
 
 WRITE, LOCK, READ = (f"CPU of {what}" for what in ("a conditional write", "a lock and unlock", "a linearizable read"))
 RELEASE, DEATH = "a waiter has the lock after its release", "a waiter has the lock after its holder's TTL"
-GOALS = {WRITE: 2.0, LOCK: 1.0, READ: 2.0, RELEASE: 1.5, DEATH: 1.0}
+GOALS = {WRITE: 1.5, LOCK: 1.0, READ: 1.5, RELEASE: 1.5, DEATH: 1.0}
 
 
 class _Client(Protocol):
@@ -58,17 +58,9 @@ class _StockClient:
 
     async def lock(self, name: str, ttl: int) -> Callable[[], Awaitable[object]]:
         request = lock_pb2.LockServiceLockRequest(name=name, holder=secrets.token_hex(8), ttl=Duration(seconds=ttl))
-        while True:
-            try:
-                token = (await self._locks.Lock(request, timeout=10)).hold.token
-            except grpc.aio.AioRpcError as error:
-                if error.code() is not grpc.StatusCode.ABORTED:
-                    raise
-                wait = lock_pb2.LockServiceGetLockRequest(name=name, wait=Duration(seconds=30))
-                while hold := (await self._locks.GetLock(wait)).hold.token:
-                    wait.after_token = hold
-            else:
-                return lambda: self._locks.Unlock(lock_pb2.LockServiceUnlockRequest(name=name, token=token))
+        request.wait.seconds = 30
+        token = (await self._locks.Lock(request, timeout=40)).hold.token
+        return lambda: self._locks.Unlock(lock_pb2.LockServiceUnlockRequest(name=name, token=token))
 
     async def close(self) -> None:
         await self._channel.close()
