@@ -37,8 +37,8 @@ def maintenance() -> None:
 def _target_options(command: Callable[..., None]) -> Callable[..., None]:
     for decorate in (
         copies_option,
-        click.option("--node-id", default="", metavar="NAME", help="All instances of this node, instead of one."),
-        click.option("--host", default="", metavar="IP", help="Where the instance listens.  [default: this machine]"),
+        click.option("--node-id", default="", metavar="NAME", help="All instances on this node's machine."),
+        click.option("--host", default="", metavar="HOST", help="Where the instance listens.  [default: this machine]"),
         click.argument("port", type=click.IntRange(1, 65_535), required=False),
         click.argument("name", required=False),
     ):
@@ -61,7 +61,7 @@ def _parse_target(name: str | None, port: int | None, host: str, node_id: str) -
 @node_options()
 @click.pass_obj
 def start(settings: SharedOptions, name: str | None, port: int | None, *, host: str, node_id: str, reason: str) -> None:
-    """Take the instance of service NAME on PORT, or all instances of a node, out of the lookups.
+    """Take the instance of service NAME on PORT, or all on a node's machine, out of the lookups.
 
     Examples:
       gossip-grpc service maintenance start web 8080 --reason "new disk"

@@ -1,6 +1,8 @@
 """Conventions about service instances that nodes, clients and commands share."""
 
+import math
 import os
+import re
 
 from gossip_grpc.common.parsing import unquote
 
@@ -13,6 +15,27 @@ UNCHECKED = "not checked yet"
 
 UNCONFIRMED = "not registered again since its node restarted"
 """Why an instance without a check is unhealthy if its node may have been down for longer than its TTL or wait."""
+
+MAX_WEIGHT = 65_535
+"""The largest weight of an instance, which is also that of an SRV record."""
+
+
+def is_plain_tag(tag: str) -> bool:
+    """Whether a tag is one short word, without separators or quotes. Release 0.12.0 knows no other tags."""
+    return re.fullmatch(r"(?!-)[A-Za-z0-9._:/@+=-]{1,128}", tag) is not None
+
+
+def is_ip_text(address: str) -> bool:
+    """Whether the valid address of an instance is an IP address. The last label of a host name is never a number."""
+    return ":" in address or address.rpartition(".")[2].isdecimal()
+
+
+def weigh_lot(lot: int, weight: int) -> float:
+    """Return the sort key for a random number of 64 bits, so that an instance comes first in proportion to its weight.
+
+    The keys are exponentially distributed (Efraimidis and Spirakis, "Weighted random sampling with a reservoir").
+    """
+    return -math.log((lot + 1) / 2**64) / weight
 
 
 def is_unverified_text(cause: str) -> bool:

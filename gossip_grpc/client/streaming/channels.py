@@ -30,7 +30,7 @@ from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.blocking_calls import BlockingMethod
 from gossip_grpc.client.streaming.balancing.blocking_waits import BlockingWaits
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
-from gossip_grpc.client.streaming.balancing.subchannels import BlockingSubchannel, Subchannel
+from gossip_grpc.client.streaming.balancing.subchannels import BlockingSubchannel, Subchannel, has_host_name
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.errors import DeadlineError, InvalidArgumentError, UnavailableError
 from gossip_grpc.process.runtime.fork_safety import use_threads
@@ -117,8 +117,9 @@ class _BaseChannel:
 
     @property
     def target(self) -> str:
-        """The addresses of the current instances, in the form of a gRPC target; empty if there are none."""
-        near = self._balancer.list_instances()
+        """The IP addresses of the current instances, in the form of a gRPC target; empty if there are none."""
+        near = [replace(one, address=one.ip) if one.ip else one for one in self._balancer.list_instances()]
+        near = [one for one in near if not has_host_name(str(one))]
         return f"{'ipv6' if ':' in near[0].address else 'ipv4'}:{','.join(sorted(map(str, near)))}" if near else ""
 
     def _update_instances(self, instances: InstanceList) -> None:
@@ -372,4 +373,6 @@ class AsyncServiceChannel(_BaseChannel, grpc.aio.Channel):
 
 
 def _target_of(address: str) -> str:
+    if has_host_name(address):
+        return f"dns:///{address}"
     return f"{'ipv6' if address.startswith('[') else 'ipv4'}:{address}"

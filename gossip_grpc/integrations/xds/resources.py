@@ -8,6 +8,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from functools import lru_cache
 from itertools import groupby
+from operator import attrgetter
 
 from envoy_data_plane.envoy.config.cluster import v3 as cluster
 from envoy_data_plane.envoy.config.core import v3 as core
@@ -62,16 +63,21 @@ def encode_cluster(service: str) -> bytes:
 
 
 class EncodedEndpoints:
-    """A service's endpoints with one locality per zone, weighted by size so that all instances get the same load."""
+    """A service's endpoints, with one locality for each zone and weight.
+
+    gRPC ignores the weight of an endpoint, but obeys that of a locality, which is the sum of its endpoints' weights.
+    """
 
     def __init__(self, service: str, endpoints: Collection[ServiceEndpoint]) -> None:
         self._name = _encode_field(1, service.encode())  # ClusterLoadAssignment.cluster_name
-        self._localities: dict[str, bytes] = {}
+        self._localities: dict[str, list[bytes]] = {}
         self._by_preferred_zone: dict[str, bytes] = {}
-        for zone, group in groupby(sorted(endpoints), key=lambda each: each.zone):
+        place_of = attrgetter("zone", "weight")
+        for (zone, weight), group in groupby(sorted(sorted(endpoints), key=place_of), key=place_of):
             members = [_encode_endpoint(each) for each in group]
-            head = endpoint.LocalityLbEndpoints(locality=core.Locality(zone=zone), load_balancing_weight=len(members))
-            self._localities[zone] = bytes(head) + b"".join(members)
+            locality = core.Locality(zone=zone, sub_zone=f"weight-{weight}" if weight > 1 else "")
+            head = endpoint.LocalityLbEndpoints(locality=locality, load_balancing_weight=weight * len(members))
+            self._localities.setdefault(zone, []).append(bytes(head) + b"".join(members))
 
     def encode_for_zone(self, client_zone: str) -> bytes:
         """Return the ClusterLoadAssignment with which a client prefers its own zone, if that has an endpoint."""
@@ -79,7 +85,8 @@ class EncodedEndpoints:
         if preferred not in self._by_preferred_zone:
             self._by_preferred_zone[preferred] = self._name + b"".join(
                 _encode_field(2, locality if preferred in ("", zone) else locality + _LOWER_PRIORITY)  # .endpoints
-                for zone, locality in self._localities.items()
+                for zone, localities in self._localities.items()
+                for locality in localities
             )
         return self._by_preferred_zone[preferred]
 
@@ -87,9 +94,11 @@ class EncodedEndpoints:
 def _encode_endpoint(target: ServiceEndpoint) -> bytes:
     """Encode one of `lb_endpoints`. The generated classes would stall the server on each change of a large service."""
     raw = _encode_field(2, target.address.encode()) + _encode_field(3, target.port)  # SocketAddress
-    for number in (1, 1, 1, 2):  # socket_address, address, endpoint, lb_endpoints
+    for number in (1, 1, 1):  # socket_address, address, endpoint
         raw = _encode_field(number, raw)
-    return raw
+    if target.weight > 1:  # Envoy obeys this one
+        raw += _encode_field(4, _encode_field(1, target.weight))  # load_balancing_weight
+    return _encode_field(2, raw)  # lb_endpoints
 
 
 def _encode_field(number: int, value: bytes | int) -> bytes:

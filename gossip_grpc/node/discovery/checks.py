@@ -1,6 +1,7 @@
 """Health checks of service instances, by TCP, HTTP, the gRPC health protocol or a command.
 
-A check may connect only to the instance's own host, so that clients cannot make a node call other hosts.
+A check may connect only to the instance's own host, so that clients cannot make a node call other hosts. It never
+resolves a name, but takes the address that `host_lookups.py` has accepted.
 """
 
 from __future__ import annotations
@@ -26,6 +27,7 @@ from gossip_grpc.common.instance_lists import UNCHECKED
 from gossip_grpc.common.parsing import CONTROLS, is_loopback
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.node.discovery.host_names import is_host_name
 from gossip_grpc.node.discovery.instances import MAX_CAUSE_LENGTH, check_address
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.rules import Time
@@ -53,10 +55,15 @@ changing number, and each update is a write that replicates to all nodes.
 
 INTERVAL_RULE = Time(low=0.1, high=3_600)
 TIMEOUT_RULE = Time(low=0.01, high=60)
+HEARTBEAT_RULE = Time(low=1, high=86_400)
+DEREGISTER_AFTER_RULE = Time(low=1, high=30 * 86_400)
 
+_HEARTBEAT_FIELDS = "heartbeat", "deregister_after"
 _PORTS = {"http": 80, "https": 443}
 _NAME = re.compile(r"(?=.{1,253}$)([a-z0-9_-]{1,63}\.)*(?![0-9]+$)[a-z0-9_-]{1,63}")
 _READ_BYTES = 16_384
+
+type Probe = Callable[[str], Awaitable[None]]
 
 
 class CheckFailed(Exception):  # noqa: N818 - an expected outcome, not an error of the node
@@ -67,20 +74,25 @@ class CheckPlan(NamedTuple):
     """The probe and schedule of a health check.
 
     Attributes:
-        probe: returns if the instance is healthy, and raises CheckFailed otherwise.
+        probe: takes the instance's IP address. It returns if the instance is healthy, and raises CheckFailed otherwise.
+            None for a heartbeat check.
         interval: seconds between probes.
         timeout: seconds that a probe may take.
         failures: consecutive failures that make a healthy instance unhealthy.
         successes: consecutive successes that make an unhealthy instance healthy.
         weight: the cost of one probe against `MAX_CHECKS_PER_SECOND`.
+        heartbeat: seconds for which a heartbeat keeps the instance healthy; 0 for a check with a probe.
+        deregister_after: seconds after which an unhealthy permanent registration ends; 0 for never.
     """
 
-    probe: Callable[[], Awaitable[None]]
+    probe: Probe | None
     interval: float = 5.0
     timeout: float = 2.0
     failures: int = 3
     successes: int = 2
     weight: int = 1
+    heartbeat: float = 0.0
+    deregister_after: float = 0.0
 
 
 class CheckState:
@@ -140,6 +152,7 @@ class CheckRateLimiter:
 
 async def run_checks(
     check: CheckPlan,
+    probe: Callable[[], Awaitable[None]],
     verdict: CheckState,
     changed: Callable[[], None],
     limiter: CheckRateLimiter,
@@ -152,7 +165,7 @@ async def run_checks(
         problem = ""
         try:
             async with asyncio.timeout(check.timeout):
-                await check.probe()
+                await probe()
         except TimeoutError:
             problem = f"no answer within {check.timeout:g} s"
         except CheckFailed as error:
@@ -160,12 +173,17 @@ async def run_checks(
         except Exception as error:  # noqa: BLE001 - any error counts as a failed check
             failed(error)
             problem = f"{type(error).__name__}: {error}"
-        if verdict.record_result(CONTROLS.sub(" ", problem[:MAX_CAUSE_LENGTH])):
+        if verdict.record_result(as_cause(problem)):
             changed()
         delay = check.interval
         if verdict.is_new:
             delay = min(delay, STARTUP_CHECK_INTERVAL + (time.monotonic() - started_at) / 4)
         await asyncio.sleep(delay * random.uniform(0.9, 1.1))  # noqa: S311 - jitter spreads checks that started together
+
+
+def as_cause(problem: str) -> str:
+    """Return any text as the cause of an unhealthy instance."""
+    return CONTROLS.sub(" ", problem[:MAX_CAUSE_LENGTH])
 
 
 def decode_check(message: discovery_pb2.Check, address: str, port: int, *, is_local: bool) -> CheckPlan:
@@ -177,7 +195,14 @@ def decode_check(message: discovery_pb2.Check, address: str, port: int, *, is_lo
     Raises:
         LocalError: the check is invalid or not allowed.
     """
-    defaults = CheckPlan(_build_probe(message.target, address, port, is_local=is_local))
+    rule = DEREGISTER_AFTER_RULE
+    deregister_after = decode_seconds(message, "deregister_after", 0.0, rule.low, rule.high, "check.")
+    if heartbeat := decode_seconds(message, "heartbeat", 0.0, HEARTBEAT_RULE.low, HEARTBEAT_RULE.high, "check."):
+        if unused := [field.name for field, _ in message.ListFields() if field.name not in _HEARTBEAT_FIELDS]:
+            raise LocalError(f"a heartbeat check has no {unused[0]}; omit one of the two", field=f"check.{unused[0]}")
+        return CheckPlan(None, heartbeat=heartbeat, deregister_after=deregister_after)
+    probe = _build_probe(message.target, address, port, is_local=is_local)
+    defaults = CheckPlan(probe, deregister_after=deregister_after)
     return defaults._replace(
         interval=decode_seconds(
             message, "interval", defaults.interval, INTERVAL_RULE.low, INTERVAL_RULE.high, "check."
@@ -189,11 +214,11 @@ def decode_check(message: discovery_pb2.Check, address: str, port: int, *, is_lo
     )
 
 
-def command_probe(arguments: Sequence[str]) -> Callable[[], Awaitable[None]]:
+def command_probe(arguments: Sequence[str]) -> Probe:
     """Return a probe that runs a command without a shell. Exit code 0 is success."""
     last: CommandRun | None = None
 
-    async def probe() -> None:
+    async def probe(_: str) -> None:
         nonlocal last
         if last is not None and last.is_running():
             raise CheckFailed(f"{arguments[0]} from an earlier check is still running")
@@ -233,7 +258,7 @@ def _decode_threshold(name: str, given: int, default: int) -> int:
     return given or default
 
 
-def _build_probe(target: str, address: str, port: int, *, is_local: bool) -> Callable[[], Awaitable[None]]:
+def _build_probe(target: str, address: str, port: int, *, is_local: bool) -> Probe:
     def invalid_target(problem: str) -> LocalError:
         # A malformed URL may have a password anywhere before an @, and a query may have a token.
         shown = re.sub(r"(?s)\?.*@.*", "@", target)
@@ -252,15 +277,23 @@ def _build_probe(target: str, address: str, port: int, *, is_local: bool) -> Cal
         host = address  # the name is only sent as Host and SNI, never resolved
     if host != address and not (is_local and is_loopback(host)):
         raise invalid_target(f"a node checks only the instance's own address, {address}; omit the host")
+
+    def select_host(ip: str) -> str:
+        if host != address or not is_host_name(address):
+            return host
+        if not ip:
+            raise CheckFailed(f"the node has found no usable IP address for {address}")
+        return ip
+
     if url.scheme == "tcp":
-        return lambda: _probe_tcp(host, port)
+        return lambda ip: _probe_tcp(select_host(ip), port)
     if url.scheme in _PORTS:
         path = quote(url.path or "/", safe="/%:@!$&'()*+,;=~") + (
             f"?{quote(url.query, safe='/%:@!$&()*+,;=~?')}" if url.query else ""
         )
-        return lambda: _probe_http(host, port, name, path, is_secure=url.scheme == "https")
+        return lambda ip: _probe_http(select_host(ip), port, name, path, is_secure=url.scheme == "https")
     if url.scheme == "grpc":
-        return lambda: _probe_grpc(host, port, url.path.strip("/"))
+        return lambda ip: _probe_grpc(select_host(ip), port, url.path.strip("/"))
     raise invalid_target("expected tcp://, http://, https:// or grpc://")
 
 

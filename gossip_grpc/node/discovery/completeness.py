@@ -18,6 +18,7 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
 from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.networks import is_within_reach
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.peers.pings import ping_timeout, probe_directly
 
@@ -51,7 +52,8 @@ def assess_list(
     for record in store.leases.hidden_registers(now, instances.prefix_of(service)) if is_cluster_new else ():
         one, name = instances.instance_of(store, record), instances.name_of(record.slot)
         is_down = record.origin.node_id in store.leases.down and not store.leases.is_fenced(record)
-        if is_down and one is not None and is_wanted(one) and instances.find_by_name(store, name) is None:
+        is_awaited = is_down and one is not None and is_within_reach(store, one.address, one.node_id) and is_wanted(one)
+        if is_awaited and instances.find_by_name(store, name) is None:
             missing.add(name)
     has_restarted = engine.view.lifecycle.former_run is not None
     return Completeness(is_cluster_new or bool(missing), len(missing) * has_restarted)

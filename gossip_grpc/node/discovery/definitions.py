@@ -13,9 +13,10 @@ from pathlib import Path
 from typing import Any
 
 from gossip_grpc.common import input_files, parsing, paths
+from gossip_grpc.common.instance_lists import MAX_WEIGHT
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import checks, instances
+from gossip_grpc.node.discovery import checks, instances, labels
 from gossip_grpc.node.discovery.check_urls import check_storable
 from gossip_grpc.node.discovery.checks import CheckPlan
 from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance
@@ -32,8 +33,9 @@ FILE_POLL_INTERVAL = 1.0
 FILE_READ_TIMEOUT = 10.0
 """Seconds after which a slow read of the file is reported."""
 
-_KEYS = {"name", "port", "address", "tags", "check", "zone"}
+_KEYS = {"name", "port", "address", "tags", "check", "zone", "id", "metadata", "weight"}
 _PORT = Number(kind=int, low=0, high=65535)
+_WEIGHT = Number(kind=int, low=1, high=MAX_WEIGHT)
 _CHECK_NUMBERS: dict[str, Rule] = {
     "interval": checks.INTERVAL_RULE,
     "timeout": checks.TIMEOUT_RULE,
@@ -71,13 +73,16 @@ def _parse_services(path: str, text: str, address: str) -> list[InstanceClaim]:
         raise ConfigError(f"services_file: {path}: the file may contain only [[service]] tables")
     found: dict[str, InstanceClaim] = {}
     tables: dict[str, Mapping[str, Any]] = {}
+    places: dict[str, str] = {}
     problems = []
     for number, one in enumerate(given, 1):
         try:
-            definition = _parse_service(one, address)
+            definition = _parse_service(one, address)._replace(file=path, is_local=True)
             place = _describe_instance(definition.instance)
             if tables.setdefault(place, one) != one:
                 raise ValueError(f"{place} is in the file twice, with different definitions; remove one of them")
+            if definition.local_id and places.setdefault(definition.local_id, place) != place:
+                raise ValueError(f"{places[definition.local_id]} has the same id; give each service its own")
             found[place] = definition
         except (LocalError, ValueError) as error:
             name = str(one.get("name", "without a name"))[:80]
@@ -174,11 +179,17 @@ class ServicesFile:
 
     def _sync_registrations(self, definitions: list[InstanceClaim]) -> str:
         """Make the registered services match `definitions`, and return a description of the removed ones."""
-        wanted = set()
+        wanted, errors = set(), []
         for one in definitions:
-            registration = self._registry.register(one, self)
-            wanted.add(registration)
-            self._registered.add(registration)
+            try:
+                registration = self._registry.register(one, self)
+            except LocalError as error:  # a service that needs upgraded members must not hold up the others
+                errors.append(error)
+            else:
+                wanted.add(registration)
+                self._registered.add(registration)
+        if errors:
+            raise errors[0]
         obsolete = self._registered - wanted
         removed = sorted(
             _describe_instance(registration.instance) for registration in obsolete if not registration.is_deregistered
@@ -200,29 +211,40 @@ def _parse_service(given: Mapping[str, Any], address: str) -> InstanceClaim:
     tags = parsing.split_list(tags) if isinstance(tags, str) else tags
     if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
         raise ValueError("tags must be a list of strings")
+    metadata = given.get("metadata", {})
+    if not isinstance(metadata, dict) or not all(isinstance(value, str) for value in metadata.values()):
+        raise ValueError('metadata must be a table of strings, such as {version = "2"}')
     instance = discovery_pb2.Instance(
         service=instances.check_service(str(given.get("name", "")), "name"),
-        address=instances.check_address(str(given.get("address", address))),
+        address=instances.check_host(str(given.get("address", address))),
         port=instances.check_port(port),
-        tags=instances.check_tags(tags),
+        tags=labels.check_tags(tags),
         health=instances.HEALTHY,
         zone=instances.check_zone(str(given.get("zone", ""))),
+        id=str(given.get("id", "")),
+        metadata=metadata,
+        weight=labels.check_weight(_parse_number("weight", given.get("weight", 1), _WEIGHT)),
     )
+    labels.check_labels(instance)
     check = given.get("check")
     if check is None:
-        return InstanceClaim(instance, None, "", is_from_file=True)
+        return InstanceClaim(instance, None, "")
     asked = {"target": check} if isinstance(check, str) else check
     if not isinstance(asked, Mapping):
         raise ValueError('check must be a string such as "http:///health", or a table')
-    return InstanceClaim(instance, _parse_check(asked, instance), repr(asked), is_from_file=True)
+    return InstanceClaim(instance, _parse_check(asked, instance), repr(asked))
 
 
 def _parse_check(given: Mapping[str, Any], instance: discovery_pb2.Instance) -> CheckPlan:
     """Parse a check by the same rules as for clients, except that it may run a command."""
-    _reject_unknown_keys(given, {"target", "command", *_CHECK_NUMBERS})
+    _reject_unknown_keys(given, {"target", "command", "heartbeat", *_CHECK_NUMBERS})
+    if "heartbeat" in given:
+        if len(given) > 1:
+            raise ValueError("a check with a heartbeat has no other settings")
+        return CheckPlan(None, heartbeat=_parse_number("heartbeat", given["heartbeat"], checks.HEARTBEAT_RULE))
     command = given.get("command")
     if (command is None) is ("target" not in given):
-        raise ValueError("check must have either a target or a command")
+        raise ValueError("check must have either a target or a command, or a heartbeat")
     given = {**given}
     for name in given.keys() & {"failures", "successes"}:
         if isinstance(given[name], float) and given[name].is_integer():

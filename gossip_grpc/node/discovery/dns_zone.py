@@ -4,7 +4,7 @@ All names are under the domain `dns_domain`:
 
 | name | records |
 | --- | --- |
-| `web.service.gossip` | A, AAAA and SRV of the healthy instances of web |
+| `web.service.gossip` | A, AAAA and SRV of the healthy instances of web, with weights in SRV |
 | `v2.web.service.gossip` | the same for instances with the tag v2. Tags may contain dots |
 | `_web._tcp.service.gossip` | the same in the form of RFC 2782; `_v2` instead of `_tcp` selects a tag |
 | `web.service.east.zone.gossip` | any of these for a caller in the zone east, whose instances come first |
@@ -28,6 +28,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator
+from contextlib import suppress
 from functools import lru_cache, partial
 from ipaddress import ip_address
 from itertools import islice
@@ -49,6 +50,7 @@ from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.completeness import assess_list, is_awaiting_instances
 from gossip_grpc.node.discovery.dns_cache import Lookup, ResponseCache
 from gossip_grpc.node.discovery.dns_messages import Reply, decode_query, empty_response, encode_response
+from gossip_grpc.node.discovery.host_names import is_host_name
 from gossip_grpc.process.config import addresses
 
 MAX_UDP_RECORDS, MAX_TCP_RECORDS = 80, 500
@@ -97,6 +99,7 @@ class DnsZone:
         start = f"ns.{self._domain}. hostmaster.{self._domain}. 1 3600 600 86400 0"
         encoded = rdata.from_text("IN", "SOA", start).to_generic()  # once, because every negative response has it
         self._start = from_text(self._domain), rdataset.from_rdata(0, encoded)
+        self._address_domain = from_text(f"addr.{self._domain}")
         self.cache = ResponseCache(self._build_response)
         self._was_ready = False
         self._salt = random.getrandbits(32)
@@ -148,13 +151,20 @@ class DnsZone:
         wanted = {kind} if kind != rdatatype.ANY else {rdatatype.A, rdatatype.AAAA}
         answers = list(islice((make() for found_kind, make in found if found_kind in wanted), most))
         has_targets = kind == rdatatype.SRV and len(answers) <= MAX_ADDITIONAL_RECORDS
+        targets = [record[0].target for record in answers] if has_targets else []
         return Reply(
             rcode.NOERROR,
             is_authoritative=True,
             answers=answers,
             authority=[] if answers else [self._start],
-            additional=[_resolve_target(record[0].target) for record in answers] if has_targets else [],
+            additional=[found for target in targets for found in self._resolve_target(target)],
         )
+
+    def _resolve_target(self, target: Name) -> Iterator[tuple[Name, Rdataset]]:
+        """Yield the address record of an SRV record's target, unless that is a host name."""
+        if target.parent() == self._address_domain:
+            with suppress(NoSuchNameError):
+                yield target, _address_record(_address_of(target.labels[0].decode()), ADDRESS_TTL)
 
     def _find_records(self, labels: list[str], lookup: Lookup) -> Iterable[LazyRecord]:
         """Return the records of a name under the domain.
@@ -234,11 +244,13 @@ class DnsZone:
             raise NotSyncedError
 
     def _instance_records(self, found: list[discovery_pb2.Instance], zone: str) -> Iterator[LazyRecord]:
-        for address in dict.fromkeys(instance.address for instance in found):
-            yield _record_type(address), partial(_address_record, address, 0)
+        for address in dict.fromkeys(instance.ip or instance.address for instance in found):
+            if not is_host_name(address):
+                yield _record_type(address), partial(_address_record, address, 0)
         for instance in found:
             priority = int(instance.zone.lower() != zone)
-            yield rdatatype.SRV, partial(_srv_record, priority, instance.address, instance.port, self._domain)
+            record = partial(_srv_record, priority, instance.weight, instance.address, instance.port, self._domain)
+            yield rdatatype.SRV, record
 
     def _live_members(self, suffix: str = "") -> Iterator[tuple[str, str]]:
         """Yield the lower-case name and the host of each member with this suffix that is neither dead nor left."""
@@ -313,10 +325,8 @@ def _address_record(address: str, ttl: int) -> Rdataset:
 
 
 @lru_cache(MAX_CACHED_RECORDS)
-def _srv_record(priority: int, address: str, port: int, domain: str) -> Rdataset:
-    target = Name([ip_address(address).packed.hex(), "addr", *domain.split("."), ""])
-    return rdataset.from_rdata(0, SRV(rdataclass.IN, rdatatype.SRV, priority, 1, port, target))
-
-
-def _resolve_target(target: Name) -> tuple[Name, Rdataset]:
-    return target, _address_record(_address_of(target.labels[0].decode()), ADDRESS_TTL)
+def _srv_record(priority: int, weight: int, address: str, port: int, domain: str) -> Rdataset:
+    name = address if is_host_name(address) else f"{ip_address(address).packed.hex()}.addr.{domain}"
+    return rdataset.from_rdata(
+        0, SRV(rdataclass.IN, rdatatype.SRV, priority, weight, port, Name([*name.split("."), ""]))
+    )

@@ -19,7 +19,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import StoredFence
 
 FENCE_TTL = 86_400_000
-"""Milliseconds for which a fence lasts, which is the longest TTL of an instance."""
+"""Milliseconds for which a fence lasts, which is the longest TTL of an instance. A permanent one needs `MAX_TTL`."""
 
 
 def read_fence(store: Store, key: str) -> StoredFence:

@@ -10,17 +10,21 @@ from typing import TYPE_CHECKING, NamedTuple, cast
 from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import instances, merge
+from gossip_grpc.node.discovery.labels import with_tags_of
 
 if TYPE_CHECKING:
     from gossip_grpc.node.discovery.checks import CheckPlan
 
 TTL_CLAIM, RECONNECT_CLAIM = "time to live", "reconnect"
-"""Holders that are not calls: an instance's TTL, and the grace period in which its client reconnects."""
+"""Holders that are not calls: an instance's TTL, which is infinite for a permanent registration, and the grace
+period in which its client reconnects."""
 
 TIMED_CLAIMS = TTL_CLAIM, RECONNECT_CLAIM
 
 MAX_MORE_HOLDS = 8
 """The holds of locks in a record, besides the newest one."""
+
+MAX_STORED_PATH_LENGTH = 200
 
 
 class InstanceClaim(NamedTuple):
@@ -34,7 +38,8 @@ class InstanceClaim(NamedTuple):
         holder_ids: the holders for which the claim stands in the instance's record.
         is_in_process: whether the holder is part of the node's process.
         is_unique: whether no later registration has the same holder, so that a deregistration is final for it.
-        is_from_file: whether the holder is the node's services file.
+        file: the path of the node's services file, if that is the holder.
+        is_local: whether the holder is on the node's machine, so that its host name may resolve to a loopback address.
     """
 
     instance: discovery_pb2.Instance
@@ -44,7 +49,13 @@ class InstanceClaim(NamedTuple):
     holder_ids: frozenset[int] = frozenset([merge.UNNAMED_HOLDER])
     is_in_process: bool = True
     is_unique: bool = False
-    is_from_file: bool = False
+    file: str = ""
+    is_local: bool = False
+
+    @property
+    def local_id(self) -> str:
+        """The ID that no other instance at the node may have. A client that fails over must not depend on that."""
+        return self.instance.id if self.instance.is_permanent or self.file else ""
 
     @property
     def is_draining(self) -> bool:
@@ -98,6 +109,8 @@ class LocalInstance:
         claims: the claim of each holder, oldest first. The instance is deregistered with the last one.
         first_caller: the non-draining client that has held the instance longest with a call; empty if there is none.
         is_local: whether its address belonged to this machine when it was registered.
+        ip: the IP address of its host name; empty if it has no name, or none is known yet.
+        local_id: the ID under which the node has indexed it; empty if there is none.
         is_checked: whether it has a check, or had one before the node restarted.
         called_at: the clock of each holder's last call.
         stamps: the stamp of each holder in the record. A call that changes nothing, such as a renewal, keeps it.
@@ -113,6 +126,8 @@ class LocalInstance:
         self.check: ActiveCheck | None = None
         self.first_caller = ""
         self.is_local = is_local
+        self.ip = ""
+        self.local_id = ""
         self.is_checked = False
         self.called_at: dict[int, int] = {}
         self.stamps: dict[int, int] = {}
@@ -132,13 +147,14 @@ class LocalInstance:
         """Return the instance to replicate, with its current health."""
         current = discovery_pb2.Instance()
         current.CopyFrom(self.instance)
+        current.ip = self.ip
         if current.health != instances.DRAINING:
             current.health = instances.HEALTHY if self.health.is_healthy else instances.UNHEALTHY
             current.cause, current.cause_code = self.health.cause, self.health.cause_code
         return current
 
-    def encode_record(self, first_incarnation: int) -> bytes:
-        """Return the value of the instance's record."""
+    def encode_record(self, first_incarnation: int, *, are_clients_local: bool = False) -> bytes:
+        """Return the value of the instance's record. `are_clients_local` says that all run on the node's machine."""
         stored, claims = self.current_instance(), self.claims.values()
         serving = [claim for claim in claims if not claim.is_draining]
         stamps = {one: self.stamps[one] for claim in serving or claims for one in claim.holder_ids}
@@ -153,13 +169,15 @@ class LocalInstance:
         stored.stored_first_incarnation = first_incarnation
         stored.stored_is_unattended = self.phase is Phase.RESTORED
         stored.stored_is_in_process = all(claim.is_in_process for claim in claims)
-        stored.stored_is_from_file = any(claim.is_from_file for claim in claims)
+        stored.stored_is_in_container = are_clients_local and not (self.is_local or stored.stored_is_in_process)
+        stored.stored_file = max(claim.file for claim in claims)[-MAX_STORED_PATH_LENGTH:]
+        stored.is_permanent = any(claim.instance.is_permanent for claim in serving or claims)
         if (timed := self.claims.get(TTL_CLAIM)) and timed.check_spec:  # no client resends this check after a restart
             stored.stored_check.CopyFrom(cast("discovery_pb2.Check", timed.check_spec))
         return instances.encode_instance(stored)
 
     def merge_claims(self) -> bool:
-        """Adopt the newest of the claims with the highest `rank`.
+        """Adopt the newest of the claims with the highest `rank`, and the tags of all of those.
 
         Returns whether `check` or `first_caller` has changed.
         """
@@ -169,7 +187,9 @@ class LocalInstance:
         ranked = sorted(self.claims.values(), key=lambda claim: claim.rank)
         if self.instance.health == instances.DRAINING and not ranked[-1].is_draining:
             self.check, self.health = None, AWAITING_CHECK  # the results were those of a drained process
-        self.instance = ranked[-1].instance
+        self.instance = with_tags_of(
+            ranked[-1].instance, (one.instance for one in ranked if one.rank == ranked[-1].rank)
+        )
         checked = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
         if checked.check is None:
             self.check, self.health = None, HEALTHY

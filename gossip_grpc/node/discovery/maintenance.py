@@ -1,22 +1,30 @@
-"""Maintenance mode: an operator's order to keep an instance, or the instances of a node, out of the lookups.
+"""Maintenance mode: an operator's order to keep an instance, or the instances of a node's machine, out of the lookups.
 
 An order is a record of its own, which is bound to no node and to no registration. Each node applies the orders when it
 reads instances, so they hold whatever happens to those.
+
+A node's order names the addresses of its machine, and so does not depend on where an instance is registered:
+
+| the instance's node reports it as | the order covers it |
+| --- | --- |
+| on the node's own machine | at the order's node; at another node of the same host, as in the next row |
+| on another machine | if its address is one of the order's, in the same network |
+
+So a virtual IP address leaves the maintenance when another machine takes it over and registers it.
 """
 
 from __future__ import annotations
 
-from collections import defaultdict
-from collections.abc import Iterable
+from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple, cast
 
 from google.protobuf.message import DecodeError
-from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX
 from gossip_grpc.core.crdt.leases import lease_of
+from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
@@ -25,12 +33,16 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     Maintenance,
     StoredMaintenance,
 )
-from gossip_grpc.node.discovery.networks import is_at_place
+from gossip_grpc.node.discovery.host_names import scope_of
+from gossip_grpc.node.discovery.networks import host_of, is_at_place
 
 MAX_ORDERS = 2_000
-"""Instances and nodes in maintenance. Each node decodes all orders whenever one changes."""
+"""Instances and nodes in maintenance."""
 
 MAX_REASON_LENGTH = 200
+
+_LOOPBACK = ""
+"""Stands for all loopback addresses in the index of orders."""
 
 
 class Order(NamedTuple):
@@ -41,37 +53,64 @@ class Order(NamedTuple):
 
 
 class Orders:
-    """All orders that a node knows.
+    """All orders that a node knows. Only those that have changed are decoded again.
 
     Attributes:
-        by_key: in key order, which puts the instances before the nodes.
+        by_key: in no particular order.
     """
 
     def __init__(self, store: Store) -> None:
         self.by_key: dict[str, Order] = {}
         self._store = store
-        self._by_instance: dict[int, list[Order]] = defaultdict(list)
-        self._by_node: dict[str, Order] = {}
-        for key in store.registers.keys.after(MAINTENANCE_PREFIX):
-            if (stored := _decode_order(store, key)) is not None:
-                order = self.by_key[key] = Order(key, stored)
-                if stored.maintenance.node_id:
-                    self._by_node[stored.maintenance.node_id] = order
-                for name in stored.instances if stored.maintenance.node_id else [hash_instance(stored.maintenance)]:
-                    self._by_instance[name].append(order)
+        self._by_subject: dict[str, set[str]] = {}  # their keys, by the name of an instance or by an address
+        self._node_count = 0
+        self._changed = set(store.registers.keys.after(MAINTENANCE_PREFIX))
 
-    def find(self, instance: Instance) -> list[Order]:
-        """Return the orders that apply to an instance at its node, its own first."""
-        found = [
-            order
-            for order in self._by_instance.get(hash_instance(instance), ())
-            if is_at_place(self._store, instance.address, order.stored, instance.node_id)
-        ]
-        return [*found, self._by_node[instance.node_id]] if instance.node_id in self._by_node else found
+    def __call__(self, key: str) -> None:
+        """Note that the record of an order is changing."""
+        self._changed.add(key)
+        if len(self._changed) > 2 * MAX_ORDERS:  # nobody reads the orders
+            self._store.leases.on_order_change = None
 
-    def apply(self, instance: Instance) -> Instance:
+    def refresh(self) -> None:
+        """Decode the orders that have changed."""
+        while self._changed:
+            if (old := self.by_key.pop(key := self._changed.pop(), None)) is not None:
+                self._node_count -= bool(old.stored.maintenance.node_id)
+                for subject in _list_subjects(old.stored):
+                    self._by_subject[subject].remove(key)
+                    if not self._by_subject[subject]:
+                        del self._by_subject[subject]
+            if (stored := _decode_order(self._store, key)) is not None:
+                self.by_key[key] = Order(key, stored)
+                self._node_count += bool(stored.maintenance.node_id)
+                for subject in _list_subjects(stored):
+                    self._by_subject.setdefault(subject, set()).add(key)
+
+    def find(self, instance: Instance, record: Record | None) -> list[Order]:
+        """Return the orders that apply to an instance at its node, its own first. `record` is that node's record."""
+        found = list(self._find_at_place(instance, _name_of(instance), instance.address))
+        if not self._node_count or record is None:
+            return found
+        is_on_machine = is_on_nodes_machine(record)
+        if is_on_machine and (own := self.by_key.get(key_of(Maintenance(node_id=instance.node_id), ""))) is not None:
+            found.append(own)
+        for address in filter(None, (instance.address, instance.ip)):
+            for order in self._find_at_place(
+                instance, _LOOPBACK if scope_of(address).is_loopback else address, address
+            ):
+                if not is_on_machine or order.stored.host == host_of(self._store, instance.node_id):
+                    found.append(order)  # noqa: PERF401  clearer as a loop
+        return found
+
+    def _find_at_place(self, instance: Instance, subject: str, address: str) -> Iterator[Order]:
+        for key in sorted(self._by_subject.get(subject, ())):
+            if is_at_place(self._store, address, self.by_key[key].stored, instance.node_id):
+                yield self.by_key[key]
+
+    def apply(self, instance: Instance, record: Record) -> Instance:
         """Return an instance as it is listed."""
-        if not (found := self.find(instance)):
+        if not self.by_key or not (found := self.find(instance, record)):
             return instance
         marked, maintenance = Instance(), found[0].stored.maintenance
         marked.CopyFrom(instance)
@@ -82,10 +121,18 @@ class Orders:
 
 
 def read_orders(store: Store) -> Orders:
-    """Return the orders, which are cached until one changes."""
-    if store.leases.maintenance_cache is None:
-        store.leases.maintenance_cache = Orders(store)
-    return cast("Orders", store.leases.maintenance_cache)
+    """Return the current orders."""
+    if store.leases.on_order_change is None:
+        store.leases.on_order_change = Orders(store)
+    orders = cast("Orders", store.leases.on_order_change)
+    orders.refresh()
+    return orders
+
+
+def is_on_nodes_machine(record: Record) -> bool:
+    """Whether the valid record of an instance says that it runs on the machine of the record's node."""
+    stored = Instance.FromString(cast("bytes", lease_of(record).value))
+    return stored.stored_is_local or stored.stored_is_in_container
 
 
 def key_of(maintenance: Maintenance, node_id: str) -> str:
@@ -95,15 +142,10 @@ def key_of(maintenance: Maintenance, node_id: str) -> str:
     return f"{MAINTENANCE_PREFIX}instance/{_name_of(maintenance)}/{node_id}"
 
 
-def list_affected_keys(store: Store, key: str, prefix: str) -> Iterable[str]:
+def list_affected_keys(store: Store, key: str, prefix: str) -> list[str]:
     """Return the keys of the visible instances that the order with this key may concern. `prefix` begins them all."""
     kind, _, name = key.removeprefix(MAINTENANCE_PREFIX).partition("/")
     return list(store.registers.keys.after(prefix if kind == "node" else f"{prefix}{name.rpartition('/')[0]}/"))
-
-
-def hash_instance(instance: Instance | Maintenance) -> int:
-    """Return the number that identifies an instance at every node."""
-    return xxh3_64_intdigest(_name_of(instance).encode())
 
 
 def check_reason(reason: str) -> str:
@@ -113,6 +155,12 @@ def check_reason(reason: str) -> str:
             f"reason is {reason[:80]!r}; say why in 1 to {MAX_REASON_LENGTH} printable characters", field="reason"
         )
     return reason
+
+
+def _list_subjects(stored: StoredMaintenance) -> set[str]:
+    if stored.maintenance.node_id:
+        return {_LOOPBACK, stored.host.strip("[]").lower(), *stored.addresses}
+    return {_name_of(stored.maintenance)}
 
 
 def _name_of(instance: Instance | Maintenance) -> str:

@@ -5,13 +5,11 @@ It need not: a private address may be used at two branches behind NAT, and a loo
 
 from __future__ import annotations
 
-from functools import lru_cache
-from ipaddress import ip_address
-
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import StoredMaintenance
+from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.process.config.addresses import Address
 
 
@@ -19,10 +17,21 @@ def is_same_machine(store: Store, address: str, first: str, second: str) -> bool
     """Whether an address means the same at two nodes. A node that is no member counts as a neighbour of all others."""
     if first == second:
         return True
-    is_loopback, is_global = _classify_address(address)
+    is_loopback, is_global = scope_of(address)
     if is_loopback:
         return len({host_of(store, name) for name in (first, second) if name in store.members()}) <= 1
     return is_global or (store.leases.shares_network(first) and store.leases.shares_network(second))
+
+
+def is_within_reach(store: Store, address: str, node_id: str) -> bool:
+    """Whether clients at this node's site may reach an address of another node's site.
+
+    A private address needs a shared network, or a route into the other one: this site dials that one, whose node has a
+    private address too. So a branch reaches its head office through a VPN, and neither reaches another branch.
+    """
+    if store.leases.shares_network(node_id) or any(scope_of(address)):
+        return True
+    return store.leases.may_have_path(node_id) and not scope_of(host_of(store, node_id).strip("[]")).is_global
 
 
 def is_at_place(store: Store, address: str, place: StoredMaintenance, node_id: str) -> bool:
@@ -30,7 +39,7 @@ def is_at_place(store: Store, address: str, place: StoredMaintenance, node_id: s
     is_member = place.node_id in store.members()
     if is_member and is_same_machine(store, address, place.node_id, node_id):
         return True
-    is_loopback, is_global = _classify_address(address)
+    is_loopback, is_global = scope_of(address)
     if is_loopback:
         return not is_member and place.host == host_of(store, node_id)
     return is_global or (place.site == _zone_of(store, node_id) if place.site else not site_of(store, node_id))
@@ -52,9 +61,3 @@ def site_of(store: Store, node_id: str) -> str:
 def _zone_of(store: Store, node_id: str) -> str:
     member = store.members().get(node_id)
     return "" if member is None else member_of(member).zone
-
-
-@lru_cache(maxsize=1 << 14)
-def _classify_address(text: str) -> tuple[bool, bool]:
-    """Whether an address is a loopback one, and whether it is global. Each lookup asks for each instance that moves."""
-    return (address := ip_address(text)).is_loopback, address.is_global

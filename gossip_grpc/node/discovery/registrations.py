@@ -4,8 +4,9 @@ Every input takes `now`, and `tick` is due at `deadline()`. `registry.py` drives
 virtual time. tests/node/discovery/test_registrations.py has a table of cases.
 
 An instance stays registered while it has a *claim*. A call or the services file holds one until it releases it. The
-*timed* claims expire: `TTL_CLAIM` stands for all renewals, and `RECONNECT_CLAIM` for a call that is expected back. The
-node writes the instance's record only if the record would change, so renewals and health checks are usually local.
+*timed* claims expire: `TTL_CLAIM` stands for all renewals, and `RECONNECT_CLAIM` for a call that is expected back. A
+permanent registration is a `TTL_CLAIM` with an infinite TTL, which each heartbeat renews. The node writes the
+instance's record only if that would change, so renewals, heartbeats and health checks are usually local.
 
 Between nodes, three rules apply:
 
@@ -28,21 +29,24 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Protocol
+from typing import TYPE_CHECKING, Protocol, cast
 
 from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
 from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX, key_at_node, key_of_fence
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
+from gossip_grpc.core.model.limits import MAX_TTL
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
-from gossip_grpc.errors import LimitError, NotReadyError, ProtocolError, Reason
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import fences, instances, maintenance, merge
+from gossip_grpc.node.discovery import fences, instances, labels, maintenance, merge
 from gossip_grpc.node.discovery.check_urls import without_credentials
 from gossip_grpc.node.discovery.deadlines import Deadlines
 from gossip_grpc.node.discovery.downtime import bound_downtime
+from gossip_grpc.node.discovery.host_names import is_host_name, scope_of
 from gossip_grpc.node.discovery.local_instance import (
     AWAITING_CHECK,
     AWAITING_HOLDER,
@@ -55,6 +59,7 @@ from gossip_grpc.node.discovery.local_instance import (
     LocalInstance,
     Phase,
 )
+from gossip_grpc.node.new_features import require_upgraded_members
 from gossip_grpc.process.config import addresses
 
 if TYPE_CHECKING:
@@ -85,6 +90,9 @@ WRITE_RETRY_INTERVAL = 1.0
 _WRITE_RETRY = "write retry"
 """Names the deadline of a retry, as a timed claim names that of its expiry."""
 
+_HEARTBEAT, _GIVE_UP = "heartbeat", "give up"
+"""Name the deadlines of the next heartbeat, and of an unhealthy registration with `deregister_after`."""
+
 
 class RegistryDriver(Protocol):
     """What the state machine needs from the program that runs it."""
@@ -113,12 +121,15 @@ class Registrations:
 
     Attributes:
         instances: by their keys. Read-only.
+        by_local_id: those that have a `local_id`. Read-only.
         is_closed: whether the node is shutting down.
     """
 
     def __init__(self, engine: Engine, driver: RegistryDriver, failover_grace: float = 0.0) -> None:
         self.instances: dict[str, LocalInstance] = {}
+        self.by_local_id: dict[str, LocalInstance] = {}
         self.is_closed = False
+        self._are_clients_local = not failover_grace
         self._engine = engine
         self._store = store = engine.store
         self._driver = driver
@@ -131,7 +142,10 @@ class Registrations:
         store.leases.set_fence_rule(partial(instances.has_only_fenced_claims, store), store.now)
         store.leases.is_from_earlier_run = partial(instances.is_from_earlier_run, store)
         store.leases.on_instance_change = self._on_record_change
-        store.leases.shares_network = engine.view.membership.topology.shares_network
+        membership = engine.view.membership
+        store.leases.shares_network = membership.topology.shares_network
+        store.leases.may_have_path = membership.topology.may_have_path
+        store.leases.site_of = lambda node_id: "" if membership.sites is None else membership.sites.site_of(node_id)
 
     # Outputs and time
 
@@ -153,8 +167,11 @@ class Registrations:
             key, holder = due
             if holder == _WRITE_RETRY:
                 self._write_with_retry(key, now)
+            elif holder == _HEARTBEAT:
+                self._run_guarded(key, partial(self._miss_heartbeat, self.instances[key], now))
             else:
-                self._run_guarded(key, partial(self.release, self.instances[key], holder, now))
+                ended = TTL_CLAIM if holder == _GIVE_UP else holder
+                self._run_guarded(key, partial(self.release, self.instances[key], ended, now))
 
     def _run_guarded(self, key: str, work: Callable[[], None]) -> None:
         try:
@@ -168,12 +185,13 @@ class Registrations:
         """Add or replace a holder's claim. `TTL_CLAIM` expires after `ttl`, and any other holder must call `release`.
 
         Raises:
-            ProtocolError: the node cannot write now, or has too many instances.
+            ProtocolError: the node cannot write now, has too many instances, or has one that conflicts with the claim.
         """
         if self.is_closed:
             raise NotReadyError("the node is stopping; register at another one", reason=Reason.STOPPING)
         store = self._store
         key = instances.key_of(claim.instance, store.origin.node_id)
+        self._check_claim(key, claim, holder)
         held = self.instances.get(key) or self._add_instance(key, claim.instance)
         held.phase, stamp = Phase.HELD, self._read_clock(now)
         before = held.claims.copy(), held.called_at.copy(), held.stamps.copy()
@@ -205,7 +223,73 @@ class Registrations:
         if not claim.is_draining:
             held.served_at = stamp
         self._fence_replaced(held)
+        self._time_health(held, now)
         return held
+
+    def _check_claim(self, key: str, claim: InstanceClaim, holder: object) -> None:
+        """Raise LocalError unless a claim fits the node's other claims, and all members can list it."""
+        held = self.instances.get(key)
+        claims = {} if held is None else held.claims
+        others = (one.instance for name, one in claims.items() if name not in (holder, RECONNECT_CLAIM))
+        if (united := labels.with_tags_of(claim.instance, others)) is not claim.instance:
+            labels.check_tags(united.tags, "the union of the tags of the instance's registrations")
+        if claim.local_id:
+            owner = self.by_local_id.get(claim.local_id, held)
+            if owner is not None and owner is not held and not (claim.file and holder in owner.claims):
+                raise LocalError(
+                    f"another instance at this node has the ID {claim.local_id!r}; deregister it, or use another ID",
+                    field="registration.id",
+                )
+            if held is not None and held.local_id not in ("", claim.local_id) and not claim.file:
+                raise LocalError(
+                    f"this service, address and port already have the ID {held.local_id!r}; deregister that instance "
+                    "first, or use its ID",
+                    field="registration.id",
+                )
+        if self._store.marks.outdated and (feature := labels.name_new_feature(united)):
+            # The rollback of one node must not keep the instances that are in use from renewing or failing over.
+            stored = (instances.stored_instance(one.record) for one in self._find_stored_records(key))
+            if feature not in map(labels.name_new_feature, stored):
+                require_upgraded_members(self._store, feature)
+
+    def on_heartbeat(self, instance: discovery_pb2.Instance, problem: str, now: float) -> LocalInstance | None:
+        """Apply an instance's own report of its health, and return the instance; None if it is not registered.
+
+        Raises:
+            ProtocolError: the instance has no heartbeat check for this node, or the node cannot take it over.
+        """
+        key = instances.key_of(instance, self._store.origin.node_id)
+        records = self._find_stored_records(key)
+        if (claim := self._find_heartbeat_claim(key, records)) is not None:
+            self.register(claim, TTL_CLAIM, now, math.inf)
+        held = self.instances.get(key)
+        if held is not None and held.check is not None and held.check.plan.heartbeat:
+            self._deadlines.cancel((key, _HEARTBEAT))
+            self.on_health(held, Health(not problem, problem), now)
+            return held
+        if held is not None and held.phase is Phase.RESTORED:
+            raise NotReadyError("the node has just restarted, and the instance is not registered again yet; retry")
+        if held is None and not any(one.is_attended for one in records):
+            return None
+        raise LocalError(
+            "the instance has no heartbeat check at this node; register it permanently with one, or call the node "
+            "whose services file has it"
+        )
+
+    def _find_heartbeat_claim(self, key: str, records: list[merge.NodeRecord]) -> InstanceClaim | None:
+        """Return the latest renewal of an instance at any node, if that is permanent and has a heartbeat check."""
+        renewed = [one for one in records if merge.TTL_HOLDER in one.stamps]
+        latest = max(renewed, key=lambda one: one.stamps[merge.TTL_HOLDER], default=None)
+        claim = self.instances[key].claims.get(TTL_CLAIM) if key in self.instances else None
+        if latest is not None and latest.record.slot != key:
+            stored = instances.stored_instance(latest.record)
+            if not (stored.is_permanent and stored.stored_check.HasField("heartbeat")):
+                return None
+            definition = _read_definition(self._store, latest.record)
+            check = self._driver.plan_check(stored.stored_check, definition)
+            holders = frozenset([merge.TTL_HOLDER])
+            claim = InstanceClaim(definition, check, stored.stored_check, "", holders, is_in_process=False)
+        return claim if claim is not None and claim.check is not None and claim.check.heartbeat else None
 
     def _read_clock(self, now: float) -> int:
         """Return the clock that the node's next write would have."""
@@ -243,8 +327,11 @@ class Registrations:
         # An instance that moves here keeps its health, so that it stays in lookups until its first check.
         elsewhere = instances.find_by_name(self._store, instances.name_of(key), has_maintenance=False)
         health = HEALTHY if elsewhere is not None and elsewhere.health == instances.HEALTHY else AWAITING_CHECK
-        self.instances[key] = LocalInstance(key, instance, health, is_local=self._driver.has_address(instance.address))
-        return self.instances[key]
+        ip = "" if elsewhere is None or scope_of(elsewhere.ip).is_loopback else elsewhere.ip
+        is_local = self._driver.has_address(ip or instance.address)
+        self.instances[key] = held = LocalInstance(key, instance, health, is_local=is_local)
+        held.ip = ip
+        return held
 
     def await_reconnect(self, held: LocalInstance, claim: InstanceClaim, now: float) -> None:
         """Keep an instance registered while its last holder, or the last one that serves, reconnects."""
@@ -279,6 +366,7 @@ class Registrations:
                 self._deadlines.cancel((held.key, holder))
         if held.claims:
             self._merge_claims(held)
+            self._time_health(held, now)
         else:
             self._end_instance(held)
         self._write_with_retry(held.key, now)
@@ -334,7 +422,8 @@ class Registrations:
         store, writes, key = self._store, self._engine.writes, other.record.slot
         value = fences.extend_fence(store, key, fence, instances.read_stamps(other.record))
         self._witness_stamps([fence.deregistered, *fence.holders.values()])
-        put = partial(writes.put, key_of_fence(key, store.origin.node_id), value, ttl=fences.FENCE_TTL, is_urgent=True)
+        ttl = MAX_TTL if instances.stored_instance(other.record).is_permanent else fences.FENCE_TTL
+        put = partial(writes.put, key_of_fence(key, store.origin.node_id), value, ttl=ttl, is_urgent=True)
         return self._driver.apply_write(put)
 
     def _witness_stamps(self, stamps: Iterable[int]) -> None:
@@ -350,6 +439,29 @@ class Registrations:
     def on_health(self, held: LocalInstance, health: Health, now: float) -> None:
         """Publish a new verdict of an instance's check."""
         held.health = health
+        self._time_health(held, now)
+        self._write_with_retry(held.key, now)
+
+    def _miss_heartbeat(self, held: LocalInstance, now: float) -> None:
+        if held.check is not None:
+            self.on_health(held, Health(cause=f"no heartbeat for {held.check.plan.heartbeat:g} s"), now)
+
+    def _time_health(self, held: LocalInstance, now: float) -> None:
+        """Start or cancel the timers that depend on an instance's health. A running one is never extended."""
+        renewal, is_healthy = held.claims.get(TTL_CLAIM), held.health.is_healthy
+        periods = {
+            _HEARTBEAT: held.check.plan.heartbeat if held.check and is_healthy else 0.0,
+            _GIVE_UP: renewal.check.deregister_after if renewal and renewal.check and not is_healthy else 0.0,
+        }
+        for name, seconds in periods.items():
+            if not seconds:
+                self._deadlines.cancel((held.key, name))
+            elif now + seconds < self._deadlines.time_of((held.key, name)):
+                self._deadlines.set((held.key, name), now + seconds)
+
+    def on_host_resolved(self, held: LocalInstance, ip: str, now: float) -> None:
+        """Publish the new IP address of an instance's host name."""
+        held.ip, held.is_local = ip, self._driver.has_address(ip)
         self._write_with_retry(held.key, now)
 
     def on_address_lost(self, address: str, now: float) -> None:
@@ -391,9 +503,9 @@ class Registrations:
         if instance is None or self._is_superseded(record):
             self._write_with_retry(key, now)
             return
-        stored, is_local = instances.stored_instance(record), self._driver.has_address(instance.address)
+        stored, is_local = instances.stored_instance(record), self._driver.has_address(instance.ip or instance.address)
         was_own_host = former is not None and instance.address == addresses.parse(former.peer_address).host
-        if (stored.stored_is_local or was_own_host) and not is_local:
+        if (stored.stored_is_local or was_own_host) and not (is_local or is_host_name(instance.address)):
             self._write_with_retry(key, now)
             return
         asked = stored.stored_check if stored.HasField("stored_check") else None
@@ -403,20 +515,27 @@ class Registrations:
             self._write_with_retry(key, now)
             if (key := instances.key_of(instance, instance.node_id)) in self.instances:
                 return
-        is_checked, ttl = stored.stored_is_checked or asked is not None, instance.ttl.seconds
-        seconds = ttl or max(RECONNECT_GRACE_PERIOD, self._store.leases.grace.minimum_of(record))
-        health = Health(instance.health == instances.HEALTHY, instance.cause, instance.cause_code)
-        if health.is_healthy and (is_checked or bound_downtime(self._store, record, former, now) > seconds):
-            health = AWAITING_CHECK if is_checked else AWAITING_HOLDER
-        definition = _without_derived_fields(instance, stored.zone)
-        held = self.instances[key] = LocalInstance(key, definition, health, is_local=is_local)
-        held.is_checked, held.phase = is_checked, Phase.HELD if ttl else Phase.RESTORED
-        held.stamps, held.called_at = dict(stamps := instances.read_stamps(record)), dict(stamps)
         check = None if asked is None else self._driver.plan_check(asked, instance)
+        is_checked = stored.stored_is_checked or asked is not None
+        ttl = math.inf if instance.is_permanent else instance.ttl.seconds
+        seconds = ttl or max(RECONNECT_GRACE_PERIOD, self._store.leases.grace.minimum_of(record))
+        # Only the instance can confirm a heartbeat check, so that keeps its health like a TTL.
+        trusted_for = (check and check.heartbeat) or (-math.inf if is_checked else seconds)
+        health = Health(instance.health == instances.HEALTHY, instance.cause, instance.cause_code)
+        if health.is_healthy and bound_downtime(self._store, record, former, now) > trusted_for:
+            health = AWAITING_CHECK if is_checked else AWAITING_HOLDER
+        definition = _read_definition(self._store, record)
+        held = self.instances[key] = LocalInstance(key, definition, health, is_local=is_local)
+        held.is_checked, held.phase, held.ip = is_checked, Phase.HELD if ttl else Phase.RESTORED, instance.ip
+        held.stamps, held.called_at = dict(stamps := instances.read_stamps(record)), dict(stamps)
         claim = InstanceClaim(definition, check, asked, "", frozenset(stamps), stored.stored_is_in_process)
+        claim = claim._replace(is_local=scope_of(instance.ip).is_loopback)
         self._add_timed_claim(held, TTL_CLAIM if ttl else RECONNECT_CLAIM, claim, now + seconds)
+        self._index_id(held)
+        self._changed[held] = None
         if check is not None:
             self._merge_claims(held)
+            self._time_health(held, now)
         self._follow_other_nodes(held, now)
 
     def _is_superseded(self, restored: Record) -> bool:
@@ -484,13 +603,22 @@ class Registrations:
     def _merge_claims(self, held: LocalInstance) -> None:
         if held.merge_claims():
             self._changed[held] = None
+        self._index_id(held)
+
+    def _index_id(self, held: LocalInstance) -> None:
+        if self.by_local_id.get(held.local_id) is held:
+            del self.by_local_id[held.local_id]
+        held.local_id = "" if held.is_deregistered else max(claim.local_id for claim in held.claims.values())
+        if held.local_id:
+            self.by_local_id[held.local_id] = held
 
     def _end_instance(self, held: LocalInstance, phase: Phase = Phase.ENDED) -> None:
         """Forget an instance regardless of its claims. The next write of its key deletes its record."""
         del self.instances[held.key]
-        for holder in TIMED_CLAIMS:
-            self._deadlines.cancel((held.key, holder))
+        for name in (*TIMED_CLAIMS, _HEARTBEAT, _GIVE_UP):
+            self._deadlines.cancel((held.key, name))
         held.phase, held.check = phase, None
+        self._index_id(held)
         self._changed[held] = None
 
     def _find_other_records(self, key: str) -> list[merge.NodeRecord]:
@@ -503,7 +631,8 @@ class Registrations:
         return instances.describe_records(self._store, self._store.leases.find_instance_records(key))
 
     def _encode_record(self, held: LocalInstance) -> bytes:
-        return held.encode_record(instances.first_incarnation_of(self._store, self._store.origin.node_id))
+        incarnation = instances.first_incarnation_of(self._store, self._store.origin.node_id)
+        return held.encode_record(incarnation, are_clients_local=self._are_clients_local)
 
     def _write_with_retry(self, key: str, now: float) -> None:
         """Write an instance's state, and schedule a retry on failure. Never raises."""
@@ -549,10 +678,9 @@ def _replaces(claim: InstanceClaim, awaited: InstanceClaim) -> bool:
     return awaited.is_draining or not (claim.is_draining and is_other)
 
 
-def _without_derived_fields(instance: discovery_pb2.Instance, stated_zone: str) -> discovery_pb2.Instance:
-    """Copy an instance without the fields that are added when it is read."""
-    found = discovery_pb2.Instance()
-    found.CopyFrom(instance)
-    found.ClearField("node_id")
-    found.zone = stated_zone
+def _read_definition(store: Store, record: Record) -> discovery_pb2.Instance:
+    """Return the instance of a valid record, without the fields that a node adds when it writes or reads one."""
+    found, stored = discovery_pb2.Instance(), instances.stored_instance(record)
+    found.CopyFrom(cast("discovery_pb2.Instance", instances.instance_of(store, record)))
+    found.node_id, found.ip, found.zone, found.weight = "", "", stored.zone, stored.weight
     return found

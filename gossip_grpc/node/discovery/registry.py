@@ -1,4 +1,4 @@
-"""Runs the registry's state machine (`registrations.py`) in a node: its timer, health checks and logs."""
+"""Runs the registry's state machine (`registrations.py`) in a node: its timer, health checks, name lookups and logs."""
 
 from __future__ import annotations
 
@@ -14,6 +14,8 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import checks, instances, maintenance
 from gossip_grpc.node.discovery.checks import CheckPlan, CheckRateLimiter, CheckState
 from gossip_grpc.node.discovery.completeness import learn_cluster_uptime
+from gossip_grpc.node.discovery.host_lookups import MAX_LOOKUPS, follow_host_name
+from gossip_grpc.node.discovery.host_names import is_host_name
 from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, ActiveCheck, Health, InstanceClaim, LocalInstance
 from gossip_grpc.node.discovery.registrations import Registrations
 from gossip_grpc.node.discovery.zone_distances import ZoneDistances
@@ -41,6 +43,8 @@ class Registry:
         self._timer: asyncio.Handle | None = None
         self._timer_deadline = math.inf
         self._checks: dict[LocalInstance, tuple[ActiveCheck, asyncio.Task[None]]] = {}
+        self._lookups: dict[LocalInstance, asyncio.Task[None]] = {}
+        self._lookup_slots = asyncio.Semaphore(MAX_LOOKUPS)
         self._failing: set[LocalInstance] = set()  # last logged as unhealthy
         self._change_events: dict[LocalInstance, asyncio.Event] = {}
         self._limiter = CheckRateLimiter()
@@ -59,13 +63,18 @@ class Registry:
         """Return whether an instance with this service, address and port is registered here."""
         return instances.key_of(instance, self._driver.engine.store.origin.node_id) in self._state.instances
 
+    def find_key(self, local_id: str) -> str:
+        """Return the key of the permanent registration or the file's service with this ID; empty if there is none."""
+        held = self._state.by_local_id.get(local_id)
+        return "" if held is None else held.key
+
     def unhealthy_instances(self) -> Iterator[discovery_pb2.Instance]:
         """Return the local instances that are unhealthy, excluding those that drain or are in maintenance."""
         store = self._driver.engine.store
         for held in self._state.instances.values():
             if (instance := held.current_instance()).health == instances.UNHEALTHY:
                 instance.node_id = store.origin.node_id
-                if not maintenance.read_orders(store).find(instance):
+                if not maintenance.read_orders(store).find(instance, store.registers.get(held.key)):
                     yield instance
 
     def next_change(self, held: LocalInstance) -> asyncio.Event:
@@ -94,6 +103,10 @@ class Registry:
     def register(self, claim: InstanceClaim, holder: object = TTL_CLAIM, ttl: float = 0.0) -> LocalInstance:
         """Add or replace a holder's claim on an instance."""
         return self._step(partial(self._state.register, claim, holder, ttl=ttl))
+
+    def on_heartbeat(self, instance: discovery_pb2.Instance, problem: str) -> LocalInstance | None:
+        """Apply an instance's own report of its health."""
+        return self._step(partial(self._state.on_heartbeat, instance, checks.as_cause(problem)))
 
     def await_reconnect(self, held: LocalInstance, claim: InstanceClaim) -> None:
         """Keep an instance registered while its last holder reconnects."""
@@ -151,9 +164,12 @@ class Registry:
             return work(self._driver.now())
         finally:
             for held in self._state.take_changes():
+                self._update_lookup(held)
                 self._update_check(held)
                 if held.is_deregistered:
                     self._failing.discard(held)
+                elif held.check is not None and held.check.plan.heartbeat and not held.health.cause_code:
+                    self._log_health(held)
                 if (event := self._change_events.pop(held, None)) is not None:
                     event.set()
             self._set_timer(self._state.deadline())
@@ -171,24 +187,39 @@ class Registry:
         due, self._timer, self._timer_deadline = self._timer_deadline, None, math.inf
         self._step(lambda now: self._state.tick(max(now, due)))  # a timer may fire within the clock's resolution
 
+    def _update_lookup(self, held: LocalInstance) -> None:
+        """Start or stop resolving an instance's host name."""
+        if held.is_deregistered and held in self._lookups:
+            self._lookups.pop(held).cancel()
+        elif not held.is_deregistered and held not in self._lookups and is_host_name(held.instance.address):
+
+            def on_resolved(ip: str) -> None:
+                self._step(partial(self._state.on_host_resolved, held, ip))
+
+            following = partial(follow_host_name, held, self._lookup_slots, on_resolved)
+            self._lookups[held] = self._driver.background.run("resolving host names", following)
+
     def _update_check(self, held: LocalInstance) -> None:
         """Start, replace or stop an instance's health check. An unchanged check keeps running."""
         if held in self._checks:
             if self._checks[held][0] is held.check:
                 return
             self._checks.pop(held)[1].cancel()
-        if held.check is None:
+        if held.check is None or (probe := held.check.plan.probe) is None:
             return
         plan, background, service = held.check.plan, self._driver.background, held.instance.service
         verdict = CheckState(plan.failures, plan.successes, healthy=held.health.is_healthy, cause=held.health.cause)
         failed = partial(background.report_failure, "checking services", service=service)
         changed = partial(self._on_check_changed, held, verdict)
-        checking = partial(checks.run_checks, plan, verdict, changed, self._limiter, failed)
+        checking = partial(checks.run_checks, plan, lambda: probe(held.ip), verdict, changed, self._limiter, failed)
         self._checks[held] = held.check, background.run("checking services", checking, service=service)
 
     def _on_check_changed(self, held: LocalInstance, verdict: CheckState) -> None:
         """Publish and log a change in an instance's health."""
         self._step(partial(self._state.on_health, held, Health(verdict.healthy, verdict.cause)))
+        self._log_health(held)
+
+    def _log_health(self, held: LocalInstance) -> None:
         found = held.current_instance()
         facts = {"service": found.service, "address": addresses.join(found.address, found.port)}
         if found.health == instances.UNHEALTHY:

@@ -17,10 +17,10 @@ _Item = tuple[str, discovery_pb2.Instance]
 def iter_with_unreachable(
     store: Store, membership: MembershipView, service: str, last: str | None, now: float
 ) -> Iterator[_Item]:
-    """Like `instances.iter_instances`, but with the hidden instances of lost sites."""
+    """Like `instances.iter_instances`, but with the foreign instances, and with the hidden ones of lost sites."""
     hidden = _find_unreachable(store, membership, service, now)
     return merge(
-        instances.iter_instances(store, service, last),
+        instances.iter_instances(store, service, last, include_foreign=True),
         (_mark_unreachable(cursor, *hidden[cursor]) for cursor in sorted(hidden) if last is None or cursor > last),
         key=lambda item: item[0],
     )

@@ -319,7 +319,7 @@ class _NodeCollector:
         )
         store, is_secured = self._node.engine.store, self._is_secured()
         # Equal addresses on several machines have the same labels, and a series must be unique. The oldest one counts.
-        found = (order.stored.maintenance for order in read_orders(store).by_key.values())
+        found = (order.stored.maintenance for _, order in sorted(read_orders(store).by_key.items()))
         latest_first = sorted(islice(found, MAX_LABELLED_SERIES), key=lambda one: -one.start_time.ToMilliseconds())
         for (*_, reason), one in {
             (one.service, one.address, one.port, one.node_id, "" if is_secured else one.reason): one

@@ -58,7 +58,8 @@ class ScrapeTargets:
             if page.returning:
                 raise NotReadyError("the nodes have only just restarted, and some instances are not back yet")
             for instance in page.instances:
-                yield instance
+                if not instance.is_foreign:
+                    yield instance
             request.page_token = page.next_page_token
             if not request.page_token:
                 return
@@ -85,6 +86,10 @@ def _target_labels(instance: discovery_pb2.Instance) -> Iterator[tuple[str, str]
     yield f"{PREFIX}health", discovery_pb2.InstanceHealth.Name(instance.health).rpartition("_")[2].lower()
     yield f"{PREFIX}node", instance.node_id
     yield f"{PREFIX}zone", instance.zone
+    if instance.id:
+        yield f"{PREFIX}id", instance.id
+    for name, value in sorted(instance.metadata.items()):
+        yield f"{PREFIX}metadata_{_NO_LABEL.sub('_', name)}", value
     yield f"{PREFIX}tags", f",{','.join(instance.tags)},"  # so that rules can match ",v2,"
     for tag in instance.tags:
         name, equals, value = tag.partition("=")

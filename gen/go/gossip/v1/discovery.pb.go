@@ -205,11 +205,11 @@ type Instance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The service.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
-	// IP address.
+	// IP address or host name.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// Port, 1 to 65,535.
 	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
-	// The instance's tags, in the order in which they were given.
+	// The tags of all its registrations that are not draining, in the order in which they were given.
 	Tags []string `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
 	// The instance's health.
 	Health InstanceHealth `protobuf:"varint,5,opt,name=health,proto3,enum=gossip.v1.InstanceHealth" json:"health,omitempty"`
@@ -217,7 +217,7 @@ type Instance struct {
 	Cause string `protobuf:"bytes,6,opt,name=cause,proto3" json:"cause,omitempty"`
 	// The cause as a code, where programs need to tell causes apart.
 	CauseCode InstanceCause `protobuf:"varint,11,opt,name=cause_code,json=causeCode,proto3,enum=gossip.v1.InstanceCause" json:"cause_code,omitempty"`
-	// The TTL that its client requested. Absent if the instance is bound to a Hold call.
+	// The TTL that its client requested. Absent if the instance is bound to a Hold call, or is permanent.
 	Ttl *durationpb.Duration `protobuf:"bytes,7,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The node where it is registered. Of several nodes, the one whose registration applies.
 	NodeId string `protobuf:"bytes,8,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
@@ -227,6 +227,18 @@ type Instance struct {
 	Maintenance *Maintenance `protobuf:"bytes,12,opt,name=maintenance,proto3" json:"maintenance,omitempty"`
 	// The hold for which it is listed; absent if there is none. A client must not keep such an instance from an earlier list.
 	Hold *InstanceHold `protobuf:"bytes,13,opt,name=hold,proto3" json:"hold,omitempty"`
+	// The ID that its registration states. May be empty.
+	Id string `protobuf:"bytes,14,opt,name=id,proto3" json:"id,omitempty"`
+	// The metadata that its registration states.
+	Metadata map[string]string `protobuf:"bytes,15,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// Its share of the requests among equally near instances, 1 to 65,535. Release 0.12.0 sends 0, which means 1.
+	Weight uint32 `protobuf:"varint,16,opt,name=weight,proto3" json:"weight,omitempty"`
+	// If `address` is a host name: the IP address to which its node resolves that. Empty until a lookup has succeeded.
+	Ip string `protobuf:"bytes,17,opt,name=ip,proto3" json:"ip,omitempty"`
+	// Whether its registration lasts until it is deregistered.
+	IsPermanent bool `protobuf:"varint,18,opt,name=is_permanent,json=isPermanent,proto3" json:"is_permanent,omitempty"`
+	// Only in List: its address is private to another site, so the lookups at this node do not return it.
+	IsForeign bool `protobuf:"varint,19,opt,name=is_foreign,json=isForeign,proto3" json:"is_foreign,omitempty"`
 	// Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start.
 	StoredCheck *Check `protobuf:"bytes,10,opt,name=stored_check,json=storedCheck,proto3" json:"stored_check,omitempty"`
 	// Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
@@ -251,10 +263,12 @@ type Instance struct {
 	StoredHealth InstanceHealth `protobuf:"varint,37,opt,name=stored_health,json=storedHealth,proto3,enum=gossip.v1.InstanceHealth" json:"stored_health,omitempty"`
 	// Only in stored records: the holds of further registrations, each of which also keeps the instance listed. At most 8.
 	StoredMoreHolds []*InstanceHold `protobuf:"bytes,39,rep,name=stored_more_holds,json=storedMoreHolds,proto3" json:"stored_more_holds,omitempty"`
-	// Only in stored records: the node's services file lists the instance, so it cannot be deregistered.
-	StoredIsFromFile bool `protobuf:"varint,38,opt,name=stored_is_from_file,json=storedIsFromFile,proto3" json:"stored_is_from_file,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// Only in stored records: the path of the node's services file, if that lists the instance. At most 200 characters.
+	StoredFile string `protobuf:"bytes,40,opt,name=stored_file,json=storedFile,proto3" json:"stored_file,omitempty"`
+	// Only in stored records: the node's `failover_grace` is 0, which says that its clients run on its machine.
+	StoredIsInContainer bool `protobuf:"varint,41,opt,name=stored_is_in_container,json=storedIsInContainer,proto3" json:"stored_is_in_container,omitempty"`
+	unknownFields       protoimpl.UnknownFields
+	sizeCache           protoimpl.SizeCache
 }
 
 func (x *Instance) Reset() {
@@ -371,6 +385,48 @@ func (x *Instance) GetHold() *InstanceHold {
 	return nil
 }
 
+func (x *Instance) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Instance) GetMetadata() map[string]string {
+	if x != nil {
+		return x.Metadata
+	}
+	return nil
+}
+
+func (x *Instance) GetWeight() uint32 {
+	if x != nil {
+		return x.Weight
+	}
+	return 0
+}
+
+func (x *Instance) GetIp() string {
+	if x != nil {
+		return x.Ip
+	}
+	return ""
+}
+
+func (x *Instance) GetIsPermanent() bool {
+	if x != nil {
+		return x.IsPermanent
+	}
+	return false
+}
+
+func (x *Instance) GetIsForeign() bool {
+	if x != nil {
+		return x.IsForeign
+	}
+	return false
+}
+
 func (x *Instance) GetStoredCheck() *Check {
 	if x != nil {
 		return x.StoredCheck
@@ -441,9 +497,16 @@ func (x *Instance) GetStoredMoreHolds() []*InstanceHold {
 	return nil
 }
 
-func (x *Instance) GetStoredIsFromFile() bool {
+func (x *Instance) GetStoredFile() string {
 	if x != nil {
-		return x.StoredIsFromFile
+		return x.StoredFile
+	}
+	return ""
+}
+
+func (x *Instance) GetStoredIsInContainer() bool {
+	if x != nil {
+		return x.StoredIsInContainer
 	}
 	return false
 }
@@ -558,12 +621,12 @@ func (x *StoredFence) GetDeregistered() uint64 {
 	return 0
 }
 
-// The maintenance of one instance, or of all instances of a node.
+// The maintenance of one instance, or of all instances on a node's machine.
 type Maintenance struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The instance's service. Empty for a node.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
-	// The instance's IP address. Empty for a node.
+	// The instance's address. Empty for a node.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// The instance's port. 0 for a node.
 	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
@@ -658,10 +721,12 @@ type StoredMaintenance struct {
 	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// The site of that node. Like `host`, it places the addresses even after the node has been forgotten.
 	Site string `protobuf:"bytes,3,opt,name=site,proto3" json:"site,omitempty"`
-	// For a node: hashes of the instances that it had at each call, which stay in maintenance if they move.
+	// Written only by release 0.12.0, and ignored: hashes of the instances that were registered at the node.
 	Instances []uint64 `protobuf:"fixed64,4,rep,packed,name=instances,proto3" json:"instances,omitempty"`
 	// The host of that node's peer address; empty if that is a loopback address.
-	Host          string `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
+	Host string `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
+	// For a node: the further addresses of its machine at which it had instances at each call. At most 256.
+	Addresses     []string `protobuf:"bytes,6,rep,name=addresses,proto3" json:"addresses,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -731,7 +796,14 @@ func (x *StoredMaintenance) GetHost() string {
 	return ""
 }
 
-// A health check that a node runs against an instance.
+func (x *StoredMaintenance) GetAddresses() []string {
+	if x != nil {
+		return x.Addresses
+	}
+	return nil
+}
+
+// A health check that a node runs against an instance, or the heartbeats that it awaits from one.
 type Check struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The URL to check, as `SCHEME://HOST:PORT/PATH` with `tcp://`, `http://`, `https://` or `grpc://`. HOST and PORT
@@ -748,9 +820,15 @@ type Check struct {
 	Failures uint32 `protobuf:"varint,4,opt,name=failures,proto3" json:"failures,omitempty"`
 	// Consecutive successes that make an unhealthy instance healthy, at most 100. Default: 2. The very first check
 	// decides alone.
-	Successes     uint32 `protobuf:"varint,5,opt,name=successes,proto3" json:"successes,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Successes uint32 `protobuf:"varint,5,opt,name=successes,proto3" json:"successes,omitempty"`
+	// Instead of the fields above, and only for a permanent registration: the instance is healthy for this long after each
+	// Heartbeat, and unhealthy before the first one. From 1 s to 1 day.
+	Heartbeat *durationpb.Duration `protobuf:"bytes,6,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
+	// Only for a permanent registration: it ends once it has been unhealthy for this long. From 1 s to 30 days. Absent:
+	// it stays.
+	DeregisterAfter *durationpb.Duration `protobuf:"bytes,7,opt,name=deregister_after,json=deregisterAfter,proto3" json:"deregister_after,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *Check) Reset() {
@@ -818,17 +896,31 @@ func (x *Check) GetSuccesses() uint32 {
 	return 0
 }
 
+func (x *Check) GetHeartbeat() *durationpb.Duration {
+	if x != nil {
+		return x.Heartbeat
+	}
+	return nil
+}
+
+func (x *Check) GetDeregisterAfter() *durationpb.Duration {
+	if x != nil {
+		return x.DeregisterAfter
+	}
+	return nil
+}
+
 // The definition of an instance. If an instance is registered again, the latest registration applies.
 type Registration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The service: 1 to 63 characters of `a-z`, `0-9` and `-`, neither first nor last a `-`.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
-	// IP address where the instance listens. Default: that of the caller, or that of the node if the caller is on the
-	// node's own machine. Behind a proxy the node takes the caller's address from the metadata `x-forwarded-for`.
+	// IP address or host name where the instance listens. Default: the IP address of the caller, or that of the node if the
+	// caller is on the node's own machine. Behind a proxy the node takes it from the metadata `x-forwarded-for`.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// Port where it listens, 1 to 65,535.
 	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
-	// At most 32 tags, each of 1 to 128 characters of `A-Za-z0-9._:/@+=-`, not starting with `-`. A tag `NAME=VALUE`
+	// At most 64 tags of printable text and 8 KiB, with those of the instance's other registrations. A tag `NAME=VALUE`
 	// becomes a Prometheus label. A tag that is a valid DNS label can be queried in DNS.
 	Tags []string `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
 	// The health check. Absent: the instance is healthy while it is registered.
@@ -849,8 +941,15 @@ type Registration struct {
 	// With `hold`: whether to ignore `draining`. Set both while a node may run release 0.12.0. Such a node ignores this
 	// field and `hold`, so it then responds with a draining instance instead of listing it forever.
 	ServesUnderHold bool `protobuf:"varint,11,opt,name=serves_under_hold,json=servesUnderHold,proto3" json:"serves_under_hold,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// A name for the instance, in at most 256 printable characters. Among the permanent registrations and the services file
+	// of one node, an ID has one instance and an instance has one ID; a call that breaks that is rejected.
+	Id string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
+	// At most 64 pairs of printable text, and 4 KiB.
+	Metadata map[string]string `protobuf:"bytes,13,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
+	// The instance's share of the requests among equally near instances, 1 to 65,535. Default: 1.
+	Weight        *uint32 `protobuf:"varint,14,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Registration) Reset() {
@@ -958,6 +1057,27 @@ func (x *Registration) GetServesUnderHold() bool {
 		return x.ServesUnderHold
 	}
 	return false
+}
+
+func (x *Registration) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Registration) GetMetadata() map[string]string {
+	if x != nil {
+		return x.Metadata
+	}
+	return nil
+}
+
+func (x *Registration) GetWeight() uint32 {
+	if x != nil && x.Weight != nil {
+		return *x.Weight
+	}
+	return 0
 }
 
 // The route from a caller to the node, as seen from the caller's machine.
@@ -1163,7 +1283,10 @@ type DiscoveryServiceRegisterRequest struct {
 	// The TTL of the registration, from 1 s to 1 day. Default: 30 s.
 	Ttl *durationpb.Duration `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The node waits up to 0.5 s for the writes that this session has seen, and then continues without them.
-	Session       *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
+	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
+	// Whether the registration lasts until it is deregistered. `ttl` must then be absent or 0. Send 0, which release 0.12.0
+	// rejects instead of applying its default.
+	IsPermanent   bool `protobuf:"varint,4,opt,name=is_permanent,json=isPermanent,proto3" json:"is_permanent,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1217,6 +1340,13 @@ func (x *DiscoveryServiceRegisterRequest) GetSession() *Session {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *DiscoveryServiceRegisterRequest) GetIsPermanent() bool {
+	if x != nil {
+		return x.IsPermanent
+	}
+	return false
 }
 
 // Response of Register.
@@ -1274,6 +1404,143 @@ func (x *DiscoveryServiceRegisterResponse) GetSession() *Session {
 	return nil
 }
 
+// Request of Heartbeat.
+type DiscoveryServiceHeartbeatRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// As it was registered.
+	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
+	// As it was registered, or as returned in the registration's response.
+	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
+	// As it was registered.
+	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
+	// As in Register.
+	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
+	// Why the instance is unhealthy; empty if it is healthy. The node keeps 500 characters, with spaces for control codes.
+	Problem       string `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) Reset() {
+	*x = DiscoveryServiceHeartbeatRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceHeartbeatRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceHeartbeatRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceHeartbeatRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceHeartbeatRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) GetService() string {
+	if x != nil {
+		return x.Service
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) GetAddress() string {
+	if x != nil {
+		return x.Address
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) GetPort() uint32 {
+	if x != nil {
+		return x.Port
+	}
+	return 0
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) GetProblem() string {
+	if x != nil {
+		return x.Problem
+	}
+	return ""
+}
+
+// Response of Heartbeat.
+type DiscoveryServiceHeartbeatResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the instance is registered. If not, register it again.
+	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	// Session token of the write that stored the instance's state. Has no dots unless it was found.
+	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceHeartbeatResponse) Reset() {
+	*x = DiscoveryServiceHeartbeatResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceHeartbeatResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceHeartbeatResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceHeartbeatResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceHeartbeatResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceHeartbeatResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
+}
+
+func (x *DiscoveryServiceHeartbeatResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *DiscoveryServiceHeartbeatResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
 // Request of Deregister.
 type DiscoveryServiceDeregisterRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1291,7 +1558,7 @@ type DiscoveryServiceDeregisterRequest struct {
 
 func (x *DiscoveryServiceDeregisterRequest) Reset() {
 	*x = DiscoveryServiceDeregisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1303,7 +1570,7 @@ func (x *DiscoveryServiceDeregisterRequest) String() string {
 func (*DiscoveryServiceDeregisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1316,7 +1583,7 @@ func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use DiscoveryServiceDeregisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DiscoveryServiceDeregisterRequest) GetService() string {
@@ -1362,7 +1629,7 @@ type DiscoveryServiceDeregisterResponse struct {
 
 func (x *DiscoveryServiceDeregisterResponse) Reset() {
 	*x = DiscoveryServiceDeregisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1374,7 +1641,7 @@ func (x *DiscoveryServiceDeregisterResponse) String() string {
 func (*DiscoveryServiceDeregisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1387,7 +1654,7 @@ func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use DiscoveryServiceDeregisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiscoveryServiceDeregisterResponse) GetFound() bool {
@@ -1433,7 +1700,7 @@ type DiscoveryServiceDeregisterScopedRequest struct {
 
 func (x *DiscoveryServiceDeregisterScopedRequest) Reset() {
 	*x = DiscoveryServiceDeregisterScopedRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1445,7 +1712,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) String() string {
 func (*DiscoveryServiceDeregisterScopedRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1458,7 +1725,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DiscoveryServiceDeregisterScopedRequest) GetService() string {
@@ -1520,7 +1787,7 @@ type DiscoveryServiceDeregisterScopedResponse struct {
 
 func (x *DiscoveryServiceDeregisterScopedResponse) Reset() {
 	*x = DiscoveryServiceDeregisterScopedResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1532,7 +1799,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) String() string {
 func (*DiscoveryServiceDeregisterScopedResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1545,7 +1812,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DiscoveryServiceDeregisterScopedResponse) GetFound() bool {
@@ -1588,7 +1855,7 @@ type DiscoveryServiceResolveRequest struct {
 
 func (x *DiscoveryServiceResolveRequest) Reset() {
 	*x = DiscoveryServiceResolveRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1600,7 +1867,7 @@ func (x *DiscoveryServiceResolveRequest) String() string {
 func (*DiscoveryServiceResolveRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1613,7 +1880,7 @@ func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DiscoveryServiceResolveRequest) GetService() string {
@@ -1671,7 +1938,7 @@ type DiscoveryServiceResolveResponse struct {
 
 func (x *DiscoveryServiceResolveResponse) Reset() {
 	*x = DiscoveryServiceResolveResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1683,7 +1950,7 @@ func (x *DiscoveryServiceResolveResponse) String() string {
 func (*DiscoveryServiceResolveResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1696,7 +1963,7 @@ func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DiscoveryServiceResolveResponse) GetInstances() []*Instance {
@@ -1760,7 +2027,7 @@ type DiscoveryServiceWatchRequest struct {
 
 func (x *DiscoveryServiceWatchRequest) Reset() {
 	*x = DiscoveryServiceWatchRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1772,7 +2039,7 @@ func (x *DiscoveryServiceWatchRequest) String() string {
 func (*DiscoveryServiceWatchRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1785,7 +2052,7 @@ func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DiscoveryServiceWatchRequest) GetService() string {
@@ -1880,7 +2147,7 @@ type DiscoveryServiceWatchResponse struct {
 
 func (x *DiscoveryServiceWatchResponse) Reset() {
 	*x = DiscoveryServiceWatchResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1892,7 +2159,7 @@ func (x *DiscoveryServiceWatchResponse) String() string {
 func (*DiscoveryServiceWatchResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1905,7 +2172,7 @@ func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DiscoveryServiceWatchResponse) GetInstances() []*Instance {
@@ -1998,13 +2265,15 @@ type DiscoveryServiceListRequest struct {
 	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
 	// Also list the instances at sites that this node cannot reach, which all lookups hide.
 	IncludeUnreachable bool `protobuf:"varint,5,opt,name=include_unreachable,json=includeUnreachable,proto3" json:"include_unreachable,omitempty"`
-	unknownFields      protoimpl.UnknownFields
-	sizeCache          protoimpl.SizeCache
+	// Only the instance that has this ID among the permanent registrations and the services file of this node. Empty for all.
+	LocalId       string `protobuf:"bytes,6,opt,name=local_id,json=localId,proto3" json:"local_id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DiscoveryServiceListRequest) Reset() {
 	*x = DiscoveryServiceListRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2016,7 +2285,7 @@ func (x *DiscoveryServiceListRequest) String() string {
 func (*DiscoveryServiceListRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2029,7 +2298,7 @@ func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DiscoveryServiceListRequest) GetService() string {
@@ -2067,6 +2336,13 @@ func (x *DiscoveryServiceListRequest) GetIncludeUnreachable() bool {
 	return false
 }
 
+func (x *DiscoveryServiceListRequest) GetLocalId() string {
+	if x != nil {
+		return x.LocalId
+	}
+	return ""
+}
+
 // Response of List.
 type DiscoveryServiceListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2086,7 +2362,7 @@ type DiscoveryServiceListResponse struct {
 
 func (x *DiscoveryServiceListResponse) Reset() {
 	*x = DiscoveryServiceListResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2098,7 +2374,7 @@ func (x *DiscoveryServiceListResponse) String() string {
 func (*DiscoveryServiceListResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2111,7 +2387,7 @@ func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DiscoveryServiceListResponse) GetInstances() []*Instance {
@@ -2154,12 +2430,12 @@ type DiscoveryServiceStartMaintenanceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The instance's service. Empty for a node.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
-	// The instance's IP address, with the same default as in a registration. Empty for a node.
+	// The instance's address, with the same default as in a registration. Empty for a node.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// The instance's port. 0 for a node.
 	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
-	// Instead of an instance: the node whose present and future instances are meant. The present ones stay in maintenance
-	// if they move to another node.
+	// Instead of an instance: the node whose machine is meant. That covers the present and future instances at the
+	// machine's addresses, at whichever node they are registered.
 	NodeId string `protobuf:"bytes,4,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
 	// Why, in 1 to 200 printable characters.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
@@ -2171,7 +2447,7 @@ type DiscoveryServiceStartMaintenanceRequest struct {
 
 func (x *DiscoveryServiceStartMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceStartMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2183,7 +2459,7 @@ func (x *DiscoveryServiceStartMaintenanceRequest) String() string {
 func (*DiscoveryServiceStartMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceStartMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2196,7 +2472,7 @@ func (x *DiscoveryServiceStartMaintenanceRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceStartMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceStartMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DiscoveryServiceStartMaintenanceRequest) GetService() string {
@@ -2256,7 +2532,7 @@ type DiscoveryServiceStartMaintenanceResponse struct {
 
 func (x *DiscoveryServiceStartMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceStartMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2268,7 +2544,7 @@ func (x *DiscoveryServiceStartMaintenanceResponse) String() string {
 func (*DiscoveryServiceStartMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceStartMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2281,7 +2557,7 @@ func (x *DiscoveryServiceStartMaintenanceResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceStartMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceStartMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DiscoveryServiceStartMaintenanceResponse) GetMaintenance() *Maintenance {
@@ -2310,7 +2586,7 @@ type DiscoveryServiceEndMaintenanceRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The instance's service. Empty for a node.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
-	// The instance's IP address, with the same default as in a registration. Empty for a node.
+	// The instance's address, with the same default as in a registration. Empty for a node.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
 	// The instance's port. 0 for a node.
 	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
@@ -2324,7 +2600,7 @@ type DiscoveryServiceEndMaintenanceRequest struct {
 
 func (x *DiscoveryServiceEndMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceEndMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2336,7 +2612,7 @@ func (x *DiscoveryServiceEndMaintenanceRequest) String() string {
 func (*DiscoveryServiceEndMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceEndMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2349,7 +2625,7 @@ func (x *DiscoveryServiceEndMaintenanceRequest) ProtoReflect() protoreflect.Mess
 
 // Deprecated: Use DiscoveryServiceEndMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceEndMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DiscoveryServiceEndMaintenanceRequest) GetService() string {
@@ -2400,7 +2676,7 @@ type DiscoveryServiceEndMaintenanceResponse struct {
 
 func (x *DiscoveryServiceEndMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceEndMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2412,7 +2688,7 @@ func (x *DiscoveryServiceEndMaintenanceResponse) String() string {
 func (*DiscoveryServiceEndMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceEndMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2425,7 +2701,7 @@ func (x *DiscoveryServiceEndMaintenanceResponse) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use DiscoveryServiceEndMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceEndMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DiscoveryServiceEndMaintenanceResponse) GetFound() bool {
@@ -2459,7 +2735,7 @@ type DiscoveryServiceListMaintenanceRequest struct {
 
 func (x *DiscoveryServiceListMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceListMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2471,7 +2747,7 @@ func (x *DiscoveryServiceListMaintenanceRequest) String() string {
 func (*DiscoveryServiceListMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2484,7 +2760,7 @@ func (x *DiscoveryServiceListMaintenanceRequest) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use DiscoveryServiceListMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{26}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DiscoveryServiceListMaintenanceRequest) GetService() string {
@@ -2530,7 +2806,7 @@ type DiscoveryServiceListMaintenanceResponse struct {
 
 func (x *DiscoveryServiceListMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceListMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2542,7 +2818,7 @@ func (x *DiscoveryServiceListMaintenanceResponse) String() string {
 func (*DiscoveryServiceListMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2555,7 +2831,7 @@ func (x *DiscoveryServiceListMaintenanceResponse) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceListMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{27}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DiscoveryServiceListMaintenanceResponse) GetMaintenances() []*Maintenance {
@@ -2583,7 +2859,8 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xb7\b\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xef\n" +
+	"\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2597,7 +2874,14 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\anode_id\x18\b \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04zone\x18\t \x01(\tR\x04zone\x128\n" +
 	"\vmaintenance\x18\f \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12+\n" +
-	"\x04hold\x18\r \x01(\v2\x17.gossip.v1.InstanceHoldR\x04hold\x123\n" +
+	"\x04hold\x18\r \x01(\v2\x17.gossip.v1.InstanceHoldR\x04hold\x12\x0e\n" +
+	"\x02id\x18\x0e \x01(\tR\x02id\x12=\n" +
+	"\bmetadata\x18\x0f \x03(\v2!.gossip.v1.Instance.MetadataEntryR\bmetadata\x12\x16\n" +
+	"\x06weight\x18\x10 \x01(\rR\x06weight\x12\x0e\n" +
+	"\x02ip\x18\x11 \x01(\tR\x02ip\x12!\n" +
+	"\fis_permanent\x18\x12 \x01(\bR\visPermanent\x12\x1d\n" +
+	"\n" +
+	"is_foreign\x18\x13 \x01(\bR\tisForeign\x123\n" +
 	"\fstored_check\x18\n" +
 	" \x01(\v2\x10.gossip.v1.CheckR\vstoredCheck\x12&\n" +
 	"\x0fstored_is_local\x18\x1e \x01(\bR\rstoredIsLocal\x12*\n" +
@@ -2608,11 +2892,16 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\rstored_stamps\x18# \x03(\v2%.gossip.v1.Instance.StoredStampsEntryR\fstoredStamps\x128\n" +
 	"\x18stored_first_incarnation\x18$ \x01(\x04R\x16storedFirstIncarnation\x12>\n" +
 	"\rstored_health\x18% \x01(\x0e2\x19.gossip.v1.InstanceHealthR\fstoredHealth\x12C\n" +
-	"\x11stored_more_holds\x18' \x03(\v2\x17.gossip.v1.InstanceHoldR\x0fstoredMoreHolds\x12-\n" +
-	"\x13stored_is_from_file\x18& \x01(\bR\x10storedIsFromFile\x1a?\n" +
+	"\x11stored_more_holds\x18' \x03(\v2\x17.gossip.v1.InstanceHoldR\x0fstoredMoreHolds\x12\x1f\n" +
+	"\vstored_file\x18( \x01(\tR\n" +
+	"storedFile\x123\n" +
+	"\x16stored_is_in_container\x18) \x01(\bR\x13storedIsInContainer\x1a;\n" +
+	"\rMetadataEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +
 	"\x11StoredStampsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"8\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01J\x04\b&\x10'R\x13stored_is_from_file\"8\n" +
 	"\fInstanceHold\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\"\xac\x01\n" +
@@ -2629,19 +2918,22 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\anode_id\x18\x04 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x129\n" +
 	"\n" +
-	"start_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"\xac\x01\n" +
+	"start_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"\xca\x01\n" +
 	"\x11StoredMaintenance\x128\n" +
 	"\vmaintenance\x18\x01 \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04site\x18\x03 \x01(\tR\x04site\x12\x1c\n" +
 	"\tinstances\x18\x04 \x03(\x06R\tinstances\x12\x12\n" +
-	"\x04host\x18\x05 \x01(\tR\x04host\"\xc5\x01\n" +
+	"\x04host\x18\x05 \x01(\tR\x04host\x12\x1c\n" +
+	"\taddresses\x18\x06 \x03(\tR\taddresses\"\xc4\x02\n" +
 	"\x05Check\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +
 	"\atimeout\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\atimeout\x12\x1a\n" +
 	"\bfailures\x18\x04 \x01(\rR\bfailures\x12\x1c\n" +
-	"\tsuccesses\x18\x05 \x01(\rR\tsuccesses\"\xdb\x02\n" +
+	"\tsuccesses\x18\x05 \x01(\rR\tsuccesses\x127\n" +
+	"\theartbeat\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\theartbeat\x12D\n" +
+	"\x10deregister_after\x18\a \x01(\v2\x19.google.protobuf.DurationR\x0fderegisterAfter\"\x93\x04\n" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2654,7 +2946,14 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x04zone\x18\t \x01(\tR\x04zone\x12+\n" +
 	"\x04hold\x18\n" +
 	" \x01(\v2\x17.gossip.v1.InstanceHoldR\x04hold\x12*\n" +
-	"\x11serves_under_hold\x18\v \x01(\bR\x0fservesUnderHold\";\n" +
+	"\x11serves_under_hold\x18\v \x01(\bR\x0fservesUnderHold\x12\x0e\n" +
+	"\x02id\x18\f \x01(\tR\x02id\x12A\n" +
+	"\bmetadata\x18\r \x03(\v2%.gossip.v1.Registration.MetadataEntryR\bmetadata\x12\x1b\n" +
+	"\x06weight\x18\x0e \x01(\rH\x00R\x06weight\x88\x01\x01\x1a;\n" +
+	"\rMetadataEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +
+	"\a_weight\";\n" +
 	"\x05Route\x12\x18\n" +
 	"\asources\x18\x01 \x03(\tR\asources\x12\x18\n" +
 	"\atargets\x18\x02 \x03(\tR\atargets\"\xa5\x01\n" +
@@ -2667,13 +2966,23 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\binstance\x18\x01 \x01(\v2\x13.gossip.v1.InstanceR\binstance\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x18\n" +
 	"\astandby\x18\x03 \x01(\bR\astandby\x12(\n" +
-	"\x04sync\x18\x04 \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xb9\x01\n" +
+	"\x04sync\x18\x04 \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xdc\x01\n" +
 	"\x1fDiscoveryServiceRegisterRequest\x12;\n" +
 	"\fregistration\x18\x01 \x01(\v2\x17.gossip.v1.RegistrationR\fregistration\x12+\n" +
 	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12,\n" +
-	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x81\x01\n" +
+	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x12!\n" +
+	"\fis_permanent\x18\x04 \x01(\bR\visPermanent\"\x81\x01\n" +
 	" DiscoveryServiceRegisterResponse\x12/\n" +
 	"\binstance\x18\x01 \x01(\v2\x13.gossip.v1.InstanceR\binstance\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xb2\x01\n" +
+	" DiscoveryServiceHeartbeatRequest\x12\x18\n" +
+	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
+	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
+	"\x04port\x18\x03 \x01(\rR\x04port\x12,\n" +
+	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x18\n" +
+	"\aproblem\x18\x05 \x01(\tR\aproblem\"g\n" +
+	"!DiscoveryServiceHeartbeatResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x99\x01\n" +
 	"!DiscoveryServiceDeregisterRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
@@ -2733,14 +3042,15 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"zone_ranks\x18* \x03(\v27.gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntryR\tzoneRanks\x1a<\n" +
 	"\x0eZoneRanksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xd2\x01\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xed\x01\n" +
 	"\x1bDiscoveryServiceListRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
 	"\n" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12,\n" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12/\n" +
-	"\x13include_unreachable\x18\x05 \x01(\bR\x12includeUnreachable\"\xe6\x01\n" +
+	"\x13include_unreachable\x18\x05 \x01(\bR\x12includeUnreachable\x12\x19\n" +
+	"\blocal_id\x18\x06 \x01(\tR\alocalId\"\xe6\x01\n" +
 	"\x1cDiscoveryServiceListResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
@@ -2792,10 +3102,12 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x0fDeregisterScope\x12 \n" +
 	"\x1cDEREGISTER_SCOPE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DEREGISTER_SCOPE_NODE\x10\x01\x12\x18\n" +
-	"\x14DEREGISTER_SCOPE_ALL\x10\x022\xa8\t\n" +
+	"\x14DEREGISTER_SCOPE_ALL\x10\x022\x9a\n" +
+	"\n" +
 	"\x10DiscoveryService\x12c\n" +
 	"\x04Hold\x12&.gossip.v1.DiscoveryServiceHoldRequest\x1a'.gossip.v1.DiscoveryServiceHoldResponse\"\b\xf2\xe6&\x04\b\t\x10\x020\x01\x12m\n" +
-	"\bRegister\x12*.gossip.v1.DiscoveryServiceRegisterRequest\x1a+.gossip.v1.DiscoveryServiceRegisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12s\n" +
+	"\bRegister\x12*.gossip.v1.DiscoveryServiceRegisterRequest\x1a+.gossip.v1.DiscoveryServiceRegisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12p\n" +
+	"\tHeartbeat\x12+.gossip.v1.DiscoveryServiceHeartbeatRequest\x1a,.gossip.v1.DiscoveryServiceHeartbeatResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12s\n" +
 	"\n" +
 	"Deregister\x12,.gossip.v1.DiscoveryServiceDeregisterRequest\x1a-.gossip.v1.DiscoveryServiceDeregisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x85\x01\n" +
 	"\x10DeregisterScoped\x122.gossip.v1.DiscoveryServiceDeregisterScopedRequest\x1a3.gossip.v1.DiscoveryServiceDeregisterScopedResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12j\n" +
@@ -2824,7 +3136,7 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 31)
+var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
 var file_gossip_v1_discovery_proto_goTypes = []any{
 	(InstanceHealth)(0),                              // 0: gossip.v1.InstanceHealth
 	(InstanceCause)(0),                               // 1: gossip.v1.InstanceCause
@@ -2841,106 +3153,118 @@ var file_gossip_v1_discovery_proto_goTypes = []any{
 	(*DiscoveryServiceHoldResponse)(nil),             // 12: gossip.v1.DiscoveryServiceHoldResponse
 	(*DiscoveryServiceRegisterRequest)(nil),          // 13: gossip.v1.DiscoveryServiceRegisterRequest
 	(*DiscoveryServiceRegisterResponse)(nil),         // 14: gossip.v1.DiscoveryServiceRegisterResponse
-	(*DiscoveryServiceDeregisterRequest)(nil),        // 15: gossip.v1.DiscoveryServiceDeregisterRequest
-	(*DiscoveryServiceDeregisterResponse)(nil),       // 16: gossip.v1.DiscoveryServiceDeregisterResponse
-	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 17: gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 18: gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	(*DiscoveryServiceResolveRequest)(nil),           // 19: gossip.v1.DiscoveryServiceResolveRequest
-	(*DiscoveryServiceResolveResponse)(nil),          // 20: gossip.v1.DiscoveryServiceResolveResponse
-	(*DiscoveryServiceWatchRequest)(nil),             // 21: gossip.v1.DiscoveryServiceWatchRequest
-	(*DiscoveryServiceWatchResponse)(nil),            // 22: gossip.v1.DiscoveryServiceWatchResponse
-	(*DiscoveryServiceListRequest)(nil),              // 23: gossip.v1.DiscoveryServiceListRequest
-	(*DiscoveryServiceListResponse)(nil),             // 24: gossip.v1.DiscoveryServiceListResponse
-	(*DiscoveryServiceStartMaintenanceRequest)(nil),  // 25: gossip.v1.DiscoveryServiceStartMaintenanceRequest
-	(*DiscoveryServiceStartMaintenanceResponse)(nil), // 26: gossip.v1.DiscoveryServiceStartMaintenanceResponse
-	(*DiscoveryServiceEndMaintenanceRequest)(nil),    // 27: gossip.v1.DiscoveryServiceEndMaintenanceRequest
-	(*DiscoveryServiceEndMaintenanceResponse)(nil),   // 28: gossip.v1.DiscoveryServiceEndMaintenanceResponse
-	(*DiscoveryServiceListMaintenanceRequest)(nil),   // 29: gossip.v1.DiscoveryServiceListMaintenanceRequest
-	(*DiscoveryServiceListMaintenanceResponse)(nil),  // 30: gossip.v1.DiscoveryServiceListMaintenanceResponse
-	nil,                           // 31: gossip.v1.Instance.StoredStampsEntry
-	nil,                           // 32: gossip.v1.StoredFence.HoldersEntry
-	nil,                           // 33: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	(*durationpb.Duration)(nil),   // 34: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 35: google.protobuf.Timestamp
-	(*Session)(nil),               // 36: gossip.v1.Session
-	(*SyncState)(nil),             // 37: gossip.v1.SyncState
+	(*DiscoveryServiceHeartbeatRequest)(nil),         // 15: gossip.v1.DiscoveryServiceHeartbeatRequest
+	(*DiscoveryServiceHeartbeatResponse)(nil),        // 16: gossip.v1.DiscoveryServiceHeartbeatResponse
+	(*DiscoveryServiceDeregisterRequest)(nil),        // 17: gossip.v1.DiscoveryServiceDeregisterRequest
+	(*DiscoveryServiceDeregisterResponse)(nil),       // 18: gossip.v1.DiscoveryServiceDeregisterResponse
+	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 19: gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 20: gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	(*DiscoveryServiceResolveRequest)(nil),           // 21: gossip.v1.DiscoveryServiceResolveRequest
+	(*DiscoveryServiceResolveResponse)(nil),          // 22: gossip.v1.DiscoveryServiceResolveResponse
+	(*DiscoveryServiceWatchRequest)(nil),             // 23: gossip.v1.DiscoveryServiceWatchRequest
+	(*DiscoveryServiceWatchResponse)(nil),            // 24: gossip.v1.DiscoveryServiceWatchResponse
+	(*DiscoveryServiceListRequest)(nil),              // 25: gossip.v1.DiscoveryServiceListRequest
+	(*DiscoveryServiceListResponse)(nil),             // 26: gossip.v1.DiscoveryServiceListResponse
+	(*DiscoveryServiceStartMaintenanceRequest)(nil),  // 27: gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	(*DiscoveryServiceStartMaintenanceResponse)(nil), // 28: gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	(*DiscoveryServiceEndMaintenanceRequest)(nil),    // 29: gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	(*DiscoveryServiceEndMaintenanceResponse)(nil),   // 30: gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	(*DiscoveryServiceListMaintenanceRequest)(nil),   // 31: gossip.v1.DiscoveryServiceListMaintenanceRequest
+	(*DiscoveryServiceListMaintenanceResponse)(nil),  // 32: gossip.v1.DiscoveryServiceListMaintenanceResponse
+	nil,                           // 33: gossip.v1.Instance.MetadataEntry
+	nil,                           // 34: gossip.v1.Instance.StoredStampsEntry
+	nil,                           // 35: gossip.v1.StoredFence.HoldersEntry
+	nil,                           // 36: gossip.v1.Registration.MetadataEntry
+	nil,                           // 37: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),   // 38: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 39: google.protobuf.Timestamp
+	(*Session)(nil),               // 40: gossip.v1.Session
+	(*SyncState)(nil),             // 41: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
 	1,  // 1: gossip.v1.Instance.cause_code:type_name -> gossip.v1.InstanceCause
-	34, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	38, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
 	6,  // 3: gossip.v1.Instance.maintenance:type_name -> gossip.v1.Maintenance
 	4,  // 4: gossip.v1.Instance.hold:type_name -> gossip.v1.InstanceHold
-	8,  // 5: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	31, // 6: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
-	0,  // 7: gossip.v1.Instance.stored_health:type_name -> gossip.v1.InstanceHealth
-	4,  // 8: gossip.v1.Instance.stored_more_holds:type_name -> gossip.v1.InstanceHold
-	32, // 9: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
-	35, // 10: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
-	6,  // 11: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
-	34, // 12: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	34, // 13: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	8,  // 14: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	10, // 15: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	4,  // 16: gossip.v1.Registration.hold:type_name -> gossip.v1.InstanceHold
-	9,  // 17: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	3,  // 18: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	36, // 19: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	37, // 20: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
-	9,  // 21: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	34, // 22: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	36, // 23: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	3,  // 24: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	36, // 25: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	36, // 26: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	36, // 27: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	36, // 28: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	2,  // 29: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	36, // 30: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	36, // 31: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	3,  // 32: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	37, // 33: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	36, // 34: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	3,  // 35: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	37, // 36: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 37: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	33, // 38: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	36, // 39: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	3,  // 40: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	37, // 41: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	36, // 42: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
-	6,  // 43: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
-	36, // 44: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
-	36, // 45: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
-	36, // 46: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
-	36, // 47: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
-	6,  // 48: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
-	37, // 49: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
-	11, // 50: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	13, // 51: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	15, // 52: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	17, // 53: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	19, // 54: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	21, // 55: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	23, // 56: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	25, // 57: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
-	27, // 58: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
-	29, // 59: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
-	12, // 60: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	14, // 61: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	16, // 62: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	18, // 63: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	20, // 64: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	22, // 65: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	24, // 66: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	26, // 67: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
-	28, // 68: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
-	30, // 69: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
-	60, // [60:70] is the sub-list for method output_type
-	50, // [50:60] is the sub-list for method input_type
-	50, // [50:50] is the sub-list for extension type_name
-	50, // [50:50] is the sub-list for extension extendee
-	0,  // [0:50] is the sub-list for field type_name
+	33, // 5: gossip.v1.Instance.metadata:type_name -> gossip.v1.Instance.MetadataEntry
+	8,  // 6: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
+	34, // 7: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
+	0,  // 8: gossip.v1.Instance.stored_health:type_name -> gossip.v1.InstanceHealth
+	4,  // 9: gossip.v1.Instance.stored_more_holds:type_name -> gossip.v1.InstanceHold
+	35, // 10: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
+	39, // 11: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
+	6,  // 12: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
+	38, // 13: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	38, // 14: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	38, // 15: gossip.v1.Check.heartbeat:type_name -> google.protobuf.Duration
+	38, // 16: gossip.v1.Check.deregister_after:type_name -> google.protobuf.Duration
+	8,  // 17: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	10, // 18: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	4,  // 19: gossip.v1.Registration.hold:type_name -> gossip.v1.InstanceHold
+	36, // 20: gossip.v1.Registration.metadata:type_name -> gossip.v1.Registration.MetadataEntry
+	9,  // 21: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	3,  // 22: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	40, // 23: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	41, // 24: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
+	9,  // 25: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	38, // 26: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	40, // 27: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	3,  // 28: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	40, // 29: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	40, // 30: gossip.v1.DiscoveryServiceHeartbeatRequest.session:type_name -> gossip.v1.Session
+	40, // 31: gossip.v1.DiscoveryServiceHeartbeatResponse.session:type_name -> gossip.v1.Session
+	40, // 32: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	40, // 33: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	40, // 34: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	2,  // 35: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	40, // 36: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	40, // 37: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	3,  // 38: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	41, // 39: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	40, // 40: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	3,  // 41: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	41, // 42: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	3,  // 43: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	37, // 44: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	40, // 45: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	3,  // 46: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	41, // 47: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	40, // 48: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
+	6,  // 49: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
+	40, // 50: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
+	40, // 51: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
+	40, // 52: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
+	40, // 53: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
+	6,  // 54: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
+	41, // 55: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
+	11, // 56: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	13, // 57: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	15, // 58: gossip.v1.DiscoveryService.Heartbeat:input_type -> gossip.v1.DiscoveryServiceHeartbeatRequest
+	17, // 59: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	19, // 60: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	21, // 61: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	23, // 62: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	25, // 63: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	27, // 64: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	29, // 65: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	31, // 66: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
+	12, // 67: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	14, // 68: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	16, // 69: gossip.v1.DiscoveryService.Heartbeat:output_type -> gossip.v1.DiscoveryServiceHeartbeatResponse
+	18, // 70: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	20, // 71: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	22, // 72: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	24, // 73: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	26, // 74: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	28, // 75: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	30, // 76: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	32, // 77: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
+	67, // [67:78] is the sub-list for method output_type
+	56, // [56:67] is the sub-list for method input_type
+	56, // [56:56] is the sub-list for extension type_name
+	56, // [56:56] is the sub-list for extension extendee
+	0,  // [0:56] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -2949,13 +3273,14 @@ func file_gossip_v1_discovery_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
+	file_gossip_v1_discovery_proto_msgTypes[6].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
 			NumEnums:      3,
-			NumMessages:   31,
+			NumMessages:   35,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

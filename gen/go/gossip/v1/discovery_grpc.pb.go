@@ -21,6 +21,7 @@ const _ = grpc.SupportPackageIsVersion9
 const (
 	DiscoveryService_Hold_FullMethodName             = "/gossip.v1.DiscoveryService/Hold"
 	DiscoveryService_Register_FullMethodName         = "/gossip.v1.DiscoveryService/Register"
+	DiscoveryService_Heartbeat_FullMethodName        = "/gossip.v1.DiscoveryService/Heartbeat"
 	DiscoveryService_Deregister_FullMethodName       = "/gossip.v1.DiscoveryService/Deregister"
 	DiscoveryService_DeregisterScoped_FullMethodName = "/gossip.v1.DiscoveryService/DeregisterScoped"
 	DiscoveryService_Resolve_FullMethodName          = "/gossip.v1.DiscoveryService/Resolve"
@@ -37,10 +38,13 @@ const (
 //
 // Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
 // node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-// its TTL expires, or when its node is DEAD or LEFT.
+// its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 //
 // Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
 // deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+//
+// While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+// weight, a host name, no end, or tags that this release would hide.
 type DiscoveryServiceClient interface {
 	// Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
 	// whenever its health changes. The instance is removed when the connection closes, including when the client is
@@ -49,15 +53,19 @@ type DiscoveryServiceClient interface {
 	// The call ends when any client deregisters the instance, or with UNAVAILABLE when the node stops; then fail over to
 	// another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
 	Hold(ctx context.Context, in *DiscoveryServiceHoldRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DiscoveryServiceHoldResponse], error)
-	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
+	// Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
+	// node moves the registration there.
 	Register(ctx context.Context, in *DiscoveryServiceRegisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterResponse, error)
+	// Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
+	// this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+	Heartbeat(ctx context.Context, in *DiscoveryServiceHeartbeatRequest, opts ...grpc.CallOption) (*DiscoveryServiceHeartbeatResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered.
 	Deregister(ctx context.Context, in *DiscoveryServiceDeregisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterResponse, error)
 	// Removes an instance at one node or at all nodes, as the caller states.
 	DeregisterScoped(ctx context.Context, in *DiscoveryServiceDeregisterScopedRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterScopedResponse, error)
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
-	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+	// each call, so callers that take the first one spread their load by the weights. An empty result is not an error.
 	//
 	// While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
 	Resolve(ctx context.Context, in *DiscoveryServiceResolveRequest, opts ...grpc.CallOption) (*DiscoveryServiceResolveResponse, error)
@@ -67,15 +75,15 @@ type DiscoveryServiceClient interface {
 	// The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A node that has reached
 	// `max_watchers` rejects the call with reason WATCH_LIMIT.
 	Watch(ctx context.Context, in *DiscoveryServiceWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DiscoveryServiceWatchResponse], error)
-	// Lists instances regardless of health, ordered by service, address and port, a page at a time.
+	// Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
+	// `is_foreign` ones, so the same address may appear once for each site.
 	List(ctx context.Context, in *DiscoveryServiceListRequest, opts ...grpc.CallOption) (*DiscoveryServiceListResponse, error)
-	// Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-	// from the process, and survives its restart, its move to another node and a new registration. A repeated call
-	// replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
-	// service.
+	// Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
+	// cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
+	// call replaces the reason, and adds the machine's new addresses. For a node, the caller must be allowed to register
+	// every service.
 	//
-	// Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
-	// if 2,000 instances and nodes are in maintenance.
+	// Fails with RECORD_LIMIT if 2,000 instances and nodes are in maintenance.
 	StartMaintenance(ctx context.Context, in *DiscoveryServiceStartMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceStartMaintenanceResponse, error)
 	// Ends the maintenance of an instance, or that of a node. Neither ends the other.
 	EndMaintenance(ctx context.Context, in *DiscoveryServiceEndMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceEndMaintenanceResponse, error)
@@ -114,6 +122,16 @@ func (c *discoveryServiceClient) Register(ctx context.Context, in *DiscoveryServ
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(DiscoveryServiceRegisterResponse)
 	err := c.cc.Invoke(ctx, DiscoveryService_Register_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *discoveryServiceClient) Heartbeat(ctx context.Context, in *DiscoveryServiceHeartbeatRequest, opts ...grpc.CallOption) (*DiscoveryServiceHeartbeatResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceHeartbeatResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_Heartbeat_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -215,10 +233,13 @@ func (c *discoveryServiceClient) ListMaintenance(ctx context.Context, in *Discov
 //
 // Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
 // node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-// its TTL expires, or when its node is DEAD or LEFT.
+// its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 //
 // Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
 // deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+//
+// While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+// weight, a host name, no end, or tags that this release would hide.
 type DiscoveryServiceServer interface {
 	// Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
 	// whenever its health changes. The instance is removed when the connection closes, including when the client is
@@ -227,15 +248,19 @@ type DiscoveryServiceServer interface {
 	// The call ends when any client deregisters the instance, or with UNAVAILABLE when the node stops; then fail over to
 	// another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
 	Hold(*DiscoveryServiceHoldRequest, grpc.ServerStreamingServer[DiscoveryServiceHoldResponse]) error
-	// Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
+	// Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
+	// node moves the registration there.
 	Register(context.Context, *DiscoveryServiceRegisterRequest) (*DiscoveryServiceRegisterResponse, error)
+	// Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
+	// this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+	Heartbeat(context.Context, *DiscoveryServiceHeartbeatRequest) (*DiscoveryServiceHeartbeatResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered.
 	Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error)
 	// Removes an instance at one node or at all nodes, as the caller states.
 	DeregisterScoped(context.Context, *DiscoveryServiceDeregisterScopedRequest) (*DiscoveryServiceDeregisterScopedResponse, error)
 	// Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
 	// the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
-	// each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+	// each call, so callers that take the first one spread their load by the weights. An empty result is not an error.
 	//
 	// While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
 	Resolve(context.Context, *DiscoveryServiceResolveRequest) (*DiscoveryServiceResolveResponse, error)
@@ -245,15 +270,15 @@ type DiscoveryServiceServer interface {
 	// The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A node that has reached
 	// `max_watchers` rejects the call with reason WATCH_LIMIT.
 	Watch(*DiscoveryServiceWatchRequest, grpc.ServerStreamingServer[DiscoveryServiceWatchResponse]) error
-	// Lists instances regardless of health, ordered by service, address and port, a page at a time.
+	// Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
+	// `is_foreign` ones, so the same address may appear once for each site.
 	List(context.Context, *DiscoveryServiceListRequest) (*DiscoveryServiceListResponse, error)
-	// Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-	// from the process, and survives its restart, its move to another node and a new registration. A repeated call
-	// replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
-	// service.
+	// Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
+	// cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
+	// call replaces the reason, and adds the machine's new addresses. For a node, the caller must be allowed to register
+	// every service.
 	//
-	// Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
-	// if 2,000 instances and nodes are in maintenance.
+	// Fails with RECORD_LIMIT if 2,000 instances and nodes are in maintenance.
 	StartMaintenance(context.Context, *DiscoveryServiceStartMaintenanceRequest) (*DiscoveryServiceStartMaintenanceResponse, error)
 	// Ends the maintenance of an instance, or that of a node. Neither ends the other.
 	EndMaintenance(context.Context, *DiscoveryServiceEndMaintenanceRequest) (*DiscoveryServiceEndMaintenanceResponse, error)
@@ -274,6 +299,9 @@ func (UnimplementedDiscoveryServiceServer) Hold(*DiscoveryServiceHoldRequest, gr
 }
 func (UnimplementedDiscoveryServiceServer) Register(context.Context, *DiscoveryServiceRegisterRequest) (*DiscoveryServiceRegisterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Register not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) Heartbeat(context.Context, *DiscoveryServiceHeartbeatRequest) (*DiscoveryServiceHeartbeatResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method Heartbeat not implemented")
 }
 func (UnimplementedDiscoveryServiceServer) Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Deregister not implemented")
@@ -345,6 +373,24 @@ func _DiscoveryService_Register_Handler(srv interface{}, ctx context.Context, de
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(DiscoveryServiceServer).Register(ctx, req.(*DiscoveryServiceRegisterRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiscoveryService_Heartbeat_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceHeartbeatRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).Heartbeat(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_Heartbeat_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).Heartbeat(ctx, req.(*DiscoveryServiceHeartbeatRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -496,6 +542,10 @@ var DiscoveryService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Register",
 			Handler:    _DiscoveryService_Register_Handler,
+		},
+		{
+			MethodName: "Heartbeat",
+			Handler:    _DiscoveryService_Heartbeat_Handler,
 		},
 		{
 			MethodName: "Deregister",

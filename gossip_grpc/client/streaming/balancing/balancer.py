@@ -1,4 +1,4 @@
-"""Keeps a subchannel for each instance of the nearest zone, and picks the next connected one.
+"""Keeps a subchannel for each instance of the nearest zone, and picks the next connected one, by weight.
 
 An instance also leaves the list while its node restarts, although it keeps running. If the watch reports that cause,
 the instance stays on *standby* for a while, and gets the calls for which no listed instance is connected. After that,
@@ -10,8 +10,10 @@ The subchannel of a removed instance is dropped and not closed, which lets its c
 from __future__ import annotations
 
 import math
+import random
 import threading
 import time
+from collections import Counter
 from collections.abc import Callable
 from weakref import WeakSet, WeakValueDictionary
 
@@ -26,6 +28,7 @@ from gossip_grpc.client.operations.instance_lists import (
 from gossip_grpc.client.results import Instance, InstanceList, SyncStatus
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
+from gossip_grpc.client.streaming.balancing.weights import WeightedTurns
 from gossip_grpc.process.runtime.process import ProcessLocal
 from gossip_grpc.process.security.tls import Options
 
@@ -65,6 +68,7 @@ class Balancer[S: Subchannel]:
         self._on_change = on_change
         self._instances = InstanceList()
         self._listed: list[S] = []
+        self._weighted: WeightedTurns[S] | None = None  # None while all instances have the same weight
         self._standby: dict[S, float] = {}  # with the monotonic time of expiry; replaced, but never modified
         self._unlisted: list[S] = []  # neither withdrawn nor on standby, and kept only while nothing is listed
         self._vanished: set[str] = set()  # still listed, because the node that reported them is out of sync
@@ -100,16 +104,29 @@ class Balancer[S: Subchannel]:
         }
         reusable = {subchannel.address: subchannel for subchannel in previous}
         accounted_for = withdrawn.union(map(str, instances))
-        addresses = self.config.assign_subchannels(list(map(str, _nearest_zone(instances)))) if instances else []
+        turns = self._assign_turns(_nearest_zone(instances))
+        addresses = [address for address, _ in turns]
         current = {address: reusable.get(address) or self._open(address) for address in dict.fromkeys(addresses)}
         listed = [current[address] for address in addresses]
         missing = [one for one in (*previous, *self._unlisted) if accounted_for.isdisjoint(one.address.split(","))]
         self._standby = {one: previous[one] for one in missing if previous.get(one, now) > now}
         self._unlisted = [] if listed else [one for one in missing if one not in self._standby]
+        weights: Counter[S] = Counter()
+        for address, weight in sorted(turns):
+            weights[current[address]] += weight
+        self._weighted = WeightedTurns(weights) if len({weight for _, weight in turns}) > 1 else None
         self._listed, self._instances = listed, instances
         self._vanished = vanished.intersection(map(str, instances))
         self.has_had_instances |= bool(listed)
         self._on_change()
+
+    def _assign_turns(self, instances: list[Instance]) -> list[tuple[str, int]]:
+        """Return the subchannel and the weight of each turn. gRPC treats a pool's instances alike, so they have one."""
+        has_weights = not (self.config.is_sticky or self.config.has_grpc_policy)
+        by_weight: dict[int, list[str]] = {}
+        for instance in instances:
+            by_weight.setdefault(instance.weight if has_weights else 1, []).append(str(instance))
+        return [(one, weight) for weight, group in by_weight.items() for one in self.config.assign_subchannels(group)]
 
     def _open(self, address: str, overrides: Options = ()) -> S:
         self._require_open()
@@ -197,6 +214,12 @@ class Balancer[S: Subchannel]:
         self._expire()
         if self.is_closed:
             return None, ChannelConnectivity.SHUTDOWN, 0
+        if (weighted := self._weighted) is not None:
+            if (due := weighted.select(start)).read_state() is _READY:
+                return due, _READY, 0
+            # The next one in the list would get the whole share, even if it is a canary.
+            if ready := {one: weight for one, weight in weighted.weights.items() if one.read_state() is _READY}:
+                return random.choices(list(ready), list(ready.values()))[0], _READY, 0  # noqa: S311  no secret
         listed, standby = self._listed, self._standby
         best_state = ChannelConnectivity.TRANSIENT_FAILURE
         for skipped in range(len(listed)):
@@ -215,7 +238,7 @@ class Balancer[S: Subchannel]:
         with self.lock.get():
             opened = list(self._opened)
             self.is_closed = True
-            self._listed, self._standby, self._unlisted = [], {}, []
+            self._listed, self._weighted, self._standby, self._unlisted = [], None, {}, []
             self._on_change()
             return opened
 

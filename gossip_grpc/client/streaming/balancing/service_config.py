@@ -10,6 +10,7 @@ from typing import Any
 
 import grpc
 
+from gossip_grpc.client.streaming.balancing.subchannels import has_host_name
 from gossip_grpc.process.security.tls import Options
 
 DEFAULT_RETRY_BUFFER_BYTES = 256 * 1024
@@ -77,6 +78,10 @@ class ServiceConfig:
 
         A pool has one address family, as any gRPC target. It also has one host if TLS must verify the address.
         """
+        if names := set(filter(has_host_name, addresses)):  # a target has at most one name
+            pooled = [one for one in addresses if one not in names]
+            if not self.is_sticky:
+                return [*(self.assign_subchannels(pooled) if pooled else ()), *sorted(names)]
         if self.has_grpc_policy and not self._verifies_addresses:
             return [",".join(sorted(one for one in addresses if _is_ipv6(one) == _is_ipv6(addresses[0])))]
         if not self._has_retry_policy or self._policy_name != "round_robin":

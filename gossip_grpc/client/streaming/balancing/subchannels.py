@@ -10,6 +10,7 @@ from urllib.parse import unquote
 from grpc import ChannelConnectivity, StatusCode
 
 from gossip_grpc.client.transport.forks import guard_call
+from gossip_grpc.common.instance_lists import is_ip_text
 
 WATCH_PERIOD = 0.1
 """Seconds for which a thread waits inside gRPC. That wait cannot be cancelled, and delays a `close` or a fork."""
@@ -22,6 +23,11 @@ _NOT_CONNECTED = (
     "ring hash cannot find a connected endpoint",
 )
 """How gRPC's message begins if a call has found no connection, depending on the balancing policy."""
+
+
+def has_host_name(address: str) -> bool:
+    """Whether the address of a subchannel is a host name with a port. A pool has only IP addresses."""
+    return bool(address) and not is_ip_text(address.rpartition(":")[0])
 
 
 class Subchannel:
@@ -61,9 +67,14 @@ class Subchannel:
             return False
         return not self.address or (
             details.startswith(_NOT_CONNECTED)
-            and any(f":{address}:" in unquote(details) for address in self.address.split(","))
+            and any(ending in unquote(details) for ending in self._list_endings())
             and self.read_state() is not ChannelConnectivity.READY
         )
+
+    def _list_endings(self) -> list[str]:
+        """Return how gRPC's messages spell the addresses. Of a host name, they have only the port."""
+        addresses = [self.address.rpartition(":")[2]] if has_host_name(self.address) else self.address.split(",")
+        return [f":{address}:" for address in addresses]
 
 
 class BlockingSubchannel(Subchannel):

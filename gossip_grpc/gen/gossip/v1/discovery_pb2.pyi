@@ -125,6 +125,26 @@ class Instance(_message.Message):
     DESCRIPTOR: _descriptor.Descriptor
 
     @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+    @_typing.final
     class StoredStampsEntry(_message.Message):
         DESCRIPTOR: _descriptor.Descriptor
 
@@ -156,6 +176,12 @@ class Instance(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     MAINTENANCE_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
+    IP_FIELD_NUMBER: _builtins.int
+    IS_PERMANENT_FIELD_NUMBER: _builtins.int
+    IS_FOREIGN_FIELD_NUMBER: _builtins.int
     STORED_CHECK_FIELD_NUMBER: _builtins.int
     STORED_IS_LOCAL_FIELD_NUMBER: _builtins.int
     STORED_IS_CHECKED_FIELD_NUMBER: _builtins.int
@@ -166,11 +192,12 @@ class Instance(_message.Message):
     STORED_FIRST_INCARNATION_FIELD_NUMBER: _builtins.int
     STORED_HEALTH_FIELD_NUMBER: _builtins.int
     STORED_MORE_HOLDS_FIELD_NUMBER: _builtins.int
-    STORED_IS_FROM_FILE_FIELD_NUMBER: _builtins.int
+    STORED_FILE_FIELD_NUMBER: _builtins.int
+    STORED_IS_IN_CONTAINER_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service."""
     address: _builtins.str
-    """IP address."""
+    """IP address or host name."""
     port: _builtins.int
     """Port, 1 to 65,535."""
     health: Global___InstanceHealth.ValueType
@@ -183,6 +210,16 @@ class Instance(_message.Message):
     """The node where it is registered. Of several nodes, the one whose registration applies."""
     zone: _builtins.str
     """The zone that its registration states, or else the zone of that node. May be empty."""
+    id: _builtins.str
+    """The ID that its registration states. May be empty."""
+    weight: _builtins.int
+    """Its share of the requests among equally near instances, 1 to 65,535. Release 0.12.0 sends 0, which means 1."""
+    ip: _builtins.str
+    """If `address` is a host name: the IP address to which its node resolves that. Empty until a lookup has succeeded."""
+    is_permanent: _builtins.bool
+    """Whether its registration lasts until it is deregistered."""
+    is_foreign: _builtins.bool
+    """Only in List: its address is private to another site, so the lookups at this node do not return it."""
     stored_is_local: _builtins.bool
     """Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
     restart the node drops such an instance if the machine no longer has the address.
@@ -201,15 +238,17 @@ class Instance(_message.Message):
     """Only in stored records: the health of an instance with a `hold`. Its `health` is unset, so that release 0.12.0, which
     would list it beyond the hold, takes the record for invalid.
     """
-    stored_is_from_file: _builtins.bool
-    """Only in stored records: the node's services file lists the instance, so it cannot be deregistered."""
+    stored_file: _builtins.str
+    """Only in stored records: the path of the node's services file, if that lists the instance. At most 200 characters."""
+    stored_is_in_container: _builtins.bool
+    """Only in stored records: the node's `failover_grace` is 0, which says that its clients run on its machine."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The instance's tags, in the order in which they were given."""
+        """The tags of all its registrations that are not draining, in the order in which they were given."""
 
     @_builtins.property
     def ttl(self) -> _duration_pb2.Duration:
-        """The TTL that its client requested. Absent if the instance is bound to a Hold call."""
+        """The TTL that its client requested. Absent if the instance is bound to a Hold call, or is permanent."""
 
     @_builtins.property
     def maintenance(self) -> Global___Maintenance:
@@ -218,6 +257,10 @@ class Instance(_message.Message):
     @_builtins.property
     def hold(self) -> Global___InstanceHold:
         """The hold for which it is listed; absent if there is none. A client must not keep such an instance from an earlier list."""
+
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """The metadata that its registration states."""
 
     @_builtins.property
     def stored_check(self) -> Global___Check:
@@ -252,6 +295,12 @@ class Instance(_message.Message):
         zone: _builtins.str = ...,
         maintenance: Global___Maintenance | None = ...,
         hold: Global___InstanceHold | None = ...,
+        id: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        weight: _builtins.int = ...,
+        ip: _builtins.str = ...,
+        is_permanent: _builtins.bool = ...,
+        is_foreign: _builtins.bool = ...,
         stored_check: Global___Check | None = ...,
         stored_is_local: _builtins.bool = ...,
         stored_is_checked: _builtins.bool = ...,
@@ -262,11 +311,12 @@ class Instance(_message.Message):
         stored_first_incarnation: _builtins.int = ...,
         stored_health: Global___InstanceHealth.ValueType = ...,
         stored_more_holds: _abc.Iterable[Global___InstanceHold] | None = ...,
-        stored_is_from_file: _builtins.bool = ...,
+        stored_file: _builtins.str = ...,
+        stored_is_in_container: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "maintenance", b"maintenance", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_from_file", b"stored_is_from_file", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_more_holds", b"stored_more_holds", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "id", b"id", "ip", b"ip", "is_foreign", b"is_foreign", "is_permanent", b"is_permanent", "maintenance", b"maintenance", "metadata", b"metadata", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_file", b"stored_file", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_container", b"stored_is_in_container", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_more_holds", b"stored_more_holds", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -348,7 +398,7 @@ Global___StoredFence: _TypeAlias = StoredFence  # noqa: Y015
 
 @_typing.final
 class Maintenance(_message.Message):
-    """The maintenance of one instance, or of all instances of a node."""
+    """The maintenance of one instance, or of all instances on a node's machine."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -361,7 +411,7 @@ class Maintenance(_message.Message):
     service: _builtins.str
     """The instance's service. Empty for a node."""
     address: _builtins.str
-    """The instance's IP address. Empty for a node."""
+    """The instance's address. Empty for a node."""
     port: _builtins.int
     """The instance's port. 0 for a node."""
     node_id: _builtins.str
@@ -401,6 +451,7 @@ class StoredMaintenance(_message.Message):
     SITE_FIELD_NUMBER: _builtins.int
     INSTANCES_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
+    ADDRESSES_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node in whose network the addresses are."""
     site: _builtins.str
@@ -413,7 +464,11 @@ class StoredMaintenance(_message.Message):
 
     @_builtins.property
     def instances(self) -> _containers.RepeatedScalarFieldContainer[_builtins.int]:
-        """For a node: hashes of the instances that it had at each call, which stay in maintenance if they move."""
+        """Written only by release 0.12.0, and ignored: hashes of the instances that were registered at the node."""
+
+    @_builtins.property
+    def addresses(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """For a node: the further addresses of its machine at which it had instances at each call. At most 256."""
 
     def __init__(
         self,
@@ -423,10 +478,11 @@ class StoredMaintenance(_message.Message):
         site: _builtins.str = ...,
         instances: _abc.Iterable[_builtins.int] | None = ...,
         host: _builtins.str = ...,
+        addresses: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance", b"maintenance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["host", b"host", "instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "site", b"site"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "host", b"host", "instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "site", b"site"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -434,7 +490,7 @@ Global___StoredMaintenance: _TypeAlias = StoredMaintenance  # noqa: Y015
 
 @_typing.final
 class Check(_message.Message):
-    """A health check that a node runs against an instance."""
+    """A health check that a node runs against an instance, or the heartbeats that it awaits from one."""
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -443,6 +499,8 @@ class Check(_message.Message):
     TIMEOUT_FIELD_NUMBER: _builtins.int
     FAILURES_FIELD_NUMBER: _builtins.int
     SUCCESSES_FIELD_NUMBER: _builtins.int
+    HEARTBEAT_FIELD_NUMBER: _builtins.int
+    DEREGISTER_AFTER_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """The URL to check, as `SCHEME://HOST:PORT/PATH` with `tcp://`, `http://`, `https://` or `grpc://`. HOST and PORT
     default to those of the instance, as in `http:///health`. HOST must be the instance's address, or a loopback
@@ -464,6 +522,18 @@ class Check(_message.Message):
     def timeout(self) -> _duration_pb2.Duration:
         """The timeout of one check, from 0.01 s to 1 minute. Default: 2 s."""
 
+    @_builtins.property
+    def heartbeat(self) -> _duration_pb2.Duration:
+        """Instead of the fields above, and only for a permanent registration: the instance is healthy for this long after each
+        Heartbeat, and unhealthy before the first one. From 1 s to 1 day.
+        """
+
+    @_builtins.property
+    def deregister_after(self) -> _duration_pb2.Duration:
+        """Only for a permanent registration: it ends once it has been unhealthy for this long. From 1 s to 30 days. Absent:
+        it stays.
+        """
+
     def __init__(
         self,
         *,
@@ -472,10 +542,12 @@ class Check(_message.Message):
         timeout: _duration_pb2.Duration | None = ...,
         failures: _builtins.int = ...,
         successes: _builtins.int = ...,
+        heartbeat: _duration_pb2.Duration | None = ...,
+        deregister_after: _duration_pb2.Duration | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["interval", b"interval", "timeout", b"timeout"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["deregister_after", b"deregister_after", "heartbeat", b"heartbeat", "interval", b"interval", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["failures", b"failures", "interval", b"interval", "successes", b"successes", "target", b"target", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregister_after", b"deregister_after", "failures", b"failures", "heartbeat", b"heartbeat", "interval", b"interval", "successes", b"successes", "target", b"target", "timeout", b"timeout"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -486,6 +558,26 @@ class Registration(_message.Message):
     """The definition of an instance. If an instance is registered again, the latest registration applies."""
 
     DESCRIPTOR: _descriptor.Descriptor
+
+    @_typing.final
+    class MetadataEntry(_message.Message):
+        DESCRIPTOR: _descriptor.Descriptor
+
+        KEY_FIELD_NUMBER: _builtins.int
+        VALUE_FIELD_NUMBER: _builtins.int
+        key: _builtins.str
+        value: _builtins.str
+        def __init__(
+            self,
+            *,
+            key: _builtins.str = ...,
+            value: _builtins.str = ...,
+        ) -> None: ...
+        _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+        def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+        _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key", "value", b"value"]  # noqa: Y015
+        def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+        def WhichOneof(self, oneof_group: _Never) -> None: ...
 
     SERVICE_FIELD_NUMBER: _builtins.int
     ADDRESS_FIELD_NUMBER: _builtins.int
@@ -498,11 +590,14 @@ class Registration(_message.Message):
     ZONE_FIELD_NUMBER: _builtins.int
     HOLD_FIELD_NUMBER: _builtins.int
     SERVES_UNDER_HOLD_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    METADATA_FIELD_NUMBER: _builtins.int
+    WEIGHT_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service: 1 to 63 characters of `a-z`, `0-9` and `-`, neither first nor last a `-`."""
     address: _builtins.str
-    """IP address where the instance listens. Default: that of the caller, or that of the node if the caller is on the
-    node's own machine. Behind a proxy the node takes the caller's address from the metadata `x-forwarded-for`.
+    """IP address or host name where the instance listens. Default: the IP address of the caller, or that of the node if the
+    caller is on the node's own machine. Behind a proxy the node takes it from the metadata `x-forwarded-for`.
     """
     port: _builtins.int
     """Port where it listens, 1 to 65,535."""
@@ -520,9 +615,15 @@ class Registration(_message.Message):
     """With `hold`: whether to ignore `draining`. Set both while a node may run release 0.12.0. Such a node ignores this
     field and `hold`, so it then responds with a draining instance instead of listing it forever.
     """
+    id: _builtins.str
+    """A name for the instance, in at most 256 printable characters. Among the permanent registrations and the services file
+    of one node, an ID has one instance and an instance has one ID; a call that breaks that is rejected.
+    """
+    weight: _builtins.int
+    """The instance's share of the requests among equally near instances, 1 to 65,535. Default: 1."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """At most 32 tags, each of 1 to 128 characters of `A-Za-z0-9._:/@+=-`, not starting with `-`. A tag `NAME=VALUE`
+        """At most 64 tags of printable text and 8 KiB, with those of the instance's other registrations. A tag `NAME=VALUE`
         becomes a Prometheus label. A tag that is a valid DNS label can be queried in DNS.
         """
 
@@ -540,6 +641,10 @@ class Registration(_message.Message):
         Absent: the instance depends on no lock.
         """
 
+    @_builtins.property
+    def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
+        """At most 64 pairs of printable text, and 4 KiB."""
+
     def __init__(
         self,
         *,
@@ -554,12 +659,17 @@ class Registration(_message.Message):
         zone: _builtins.str = ...,
         hold: Global___InstanceHold | None = ...,
         serves_under_hold: _builtins.bool = ...,
+        id: _builtins.str = ...,
+        metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        weight: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "hold", b"hold", "route", b"route"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "check", b"check", "hold", b"hold", "route", b"route", "weight", b"weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check", b"check", "draining", b"draining", "hold", b"hold", "holder", b"holder", "port", b"port", "route", b"route", "serves_under_hold", b"serves_under_hold", "service", b"service", "tags", b"tags", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "address", b"address", "check", b"check", "draining", b"draining", "hold", b"hold", "holder", b"holder", "id", b"id", "metadata", b"metadata", "port", b"port", "route", b"route", "serves_under_hold", b"serves_under_hold", "service", b"service", "tags", b"tags", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
-    def WhichOneof(self, oneof_group: _Never) -> None: ...
+    _WhichOneofReturnType__weight: _TypeAlias = _typing.Literal["weight"]  # noqa: Y015
+    _WhichOneofArgType__weight: _TypeAlias = _typing.Literal["_weight", b"_weight"]  # noqa: Y015
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__weight) -> _WhichOneofReturnType__weight | None: ...
 
 Global___Registration: _TypeAlias = Registration  # noqa: Y015
 
@@ -680,6 +790,11 @@ class DiscoveryServiceRegisterRequest(_message.Message):
     REGISTRATION_FIELD_NUMBER: _builtins.int
     TTL_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    IS_PERMANENT_FIELD_NUMBER: _builtins.int
+    is_permanent: _builtins.bool
+    """Whether the registration lasts until it is deregistered. `ttl` must then be absent or 0. Send 0, which release 0.12.0
+    rejects instead of applying its default.
+    """
     @_builtins.property
     def registration(self) -> Global___Registration:
         """The instance."""
@@ -698,10 +813,11 @@ class DiscoveryServiceRegisterRequest(_message.Message):
         registration: Global___Registration | None = ...,
         ttl: _duration_pb2.Duration | None = ...,
         session: _common_pb2.Session | None = ...,
+        is_permanent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_permanent", b"is_permanent", "registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -736,6 +852,74 @@ class DiscoveryServiceRegisterResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DiscoveryServiceRegisterResponse: _TypeAlias = DiscoveryServiceRegisterResponse  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceHeartbeatRequest(_message.Message):
+    """Request of Heartbeat."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SERVICE_FIELD_NUMBER: _builtins.int
+    ADDRESS_FIELD_NUMBER: _builtins.int
+    PORT_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    PROBLEM_FIELD_NUMBER: _builtins.int
+    service: _builtins.str
+    """As it was registered."""
+    address: _builtins.str
+    """As it was registered, or as returned in the registration's response."""
+    port: _builtins.int
+    """As it was registered."""
+    problem: _builtins.str
+    """Why the instance is unhealthy; empty if it is healthy. The node keeps 500 characters, with spaces for control codes."""
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
+        """As in Register."""
+
+    def __init__(
+        self,
+        *,
+        service: _builtins.str = ...,
+        address: _builtins.str = ...,
+        port: _builtins.int = ...,
+        session: _common_pb2.Session | None = ...,
+        problem: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "port", b"port", "problem", b"problem", "service", b"service", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceHeartbeatRequest: _TypeAlias = DiscoveryServiceHeartbeatRequest  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceHeartbeatResponse(_message.Message):
+    """Response of Heartbeat."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
+    """Whether the instance is registered. If not, register it again."""
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
+        """Session token of the write that stored the instance's state. Has no dots unless it was found."""
+
+    def __init__(
+        self,
+        *,
+        found: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceHeartbeatResponse: _TypeAlias = DiscoveryServiceHeartbeatResponse  # noqa: Y015
 
 @_typing.final
 class DiscoveryServiceDeregisterRequest(_message.Message):
@@ -1142,6 +1326,7 @@ class DiscoveryServiceListRequest(_message.Message):
     PAGE_TOKEN_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     INCLUDE_UNREACHABLE_FIELD_NUMBER: _builtins.int
+    LOCAL_ID_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service. Empty for all services."""
     page_size: _builtins.int
@@ -1150,6 +1335,8 @@ class DiscoveryServiceListRequest(_message.Message):
     """The previous page's `next_page_token`, for the same service. Empty for the first page."""
     include_unreachable: _builtins.bool
     """Also list the instances at sites that this node cannot reach, which all lookups hide."""
+    local_id: _builtins.str
+    """Only the instance that has this ID among the permanent registrations and the services file of this node. Empty for all."""
     @_builtins.property
     def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Resolve."""
@@ -1162,10 +1349,11 @@ class DiscoveryServiceListRequest(_message.Message):
         page_token: _builtins.str = ...,
         session: _common_pb2.Session | None = ...,
         include_unreachable: _builtins.bool = ...,
+        local_id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_unreachable", b"include_unreachable", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_unreachable", b"include_unreachable", "local_id", b"local_id", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1228,12 +1416,12 @@ class DiscoveryServiceStartMaintenanceRequest(_message.Message):
     service: _builtins.str
     """The instance's service. Empty for a node."""
     address: _builtins.str
-    """The instance's IP address, with the same default as in a registration. Empty for a node."""
+    """The instance's address, with the same default as in a registration. Empty for a node."""
     port: _builtins.int
     """The instance's port. 0 for a node."""
     node_id: _builtins.str
-    """Instead of an instance: the node whose present and future instances are meant. The present ones stay in maintenance
-    if they move to another node.
+    """Instead of an instance: the node whose machine is meant. That covers the present and future instances at the
+    machine's addresses, at whichever node they are registered.
     """
     reason: _builtins.str
     """Why, in 1 to 200 printable characters."""
@@ -1307,7 +1495,7 @@ class DiscoveryServiceEndMaintenanceRequest(_message.Message):
     service: _builtins.str
     """The instance's service. Empty for a node."""
     address: _builtins.str
-    """The instance's IP address, with the same default as in a registration. Empty for a node."""
+    """The instance's address, with the same default as in a registration. Empty for a node."""
     port: _builtins.int
     """The instance's port. 0 for a node."""
     node_id: _builtins.str

@@ -28,10 +28,13 @@ if _version_not_supported:
 class DiscoveryServiceStub:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-    its TTL expires, or when its node is DEAD or LEFT.
+    its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
     Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+
+    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+    weight, a host name, no end, or tags that this release would hide.
     """
 
     def __init__(self, channel):
@@ -49,6 +52,11 @@ class DiscoveryServiceStub:
                 '/gossip.v1.DiscoveryService/Register',
                 request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterResponse.FromString,
+                _registered_method=True)
+        self.Heartbeat = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/Heartbeat',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceHeartbeatRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceHeartbeatResponse.FromString,
                 _registered_method=True)
         self.Deregister = channel.unary_unary(
                 '/gossip.v1.DiscoveryService/Deregister',
@@ -95,10 +103,13 @@ class DiscoveryServiceStub:
 class DiscoveryServiceServicer:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-    its TTL expires, or when its node is DEAD or LEFT.
+    its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
     Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+
+    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+    weight, a host name, no end, or tags that this release would hide.
     """
 
     def Hold(self, request, context):
@@ -114,7 +125,16 @@ class DiscoveryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Register(self, request, context):
-        """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there.
+        """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
+        node moves the registration there.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def Heartbeat(self, request, context):
+        """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
+        this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -137,7 +157,7 @@ class DiscoveryServiceServicer:
     def Resolve(self, request, context):
         """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
         the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
-        each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+        each call, so callers that take the first one spread their load by the weights. An empty result is not an error.
 
         While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
         """
@@ -157,20 +177,20 @@ class DiscoveryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Lists instances regardless of health, ordered by service, address and port, a page at a time.
+        """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
+        `is_foreign` ones, so the same address may appear once for each site.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def StartMaintenance(self, request, context):
-        """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-        from the process, and survives its restart, its move to another node and a new registration. A repeated call
-        replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
-        service.
+        """Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
+        cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
+        call replaces the reason, and adds the machine's new addresses. For a node, the caller must be allowed to register
+        every service.
 
-        Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
-        if 2,000 instances and nodes are in maintenance.
+        Fails with RECORD_LIMIT if 2,000 instances and nodes are in maintenance.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -202,6 +222,11 @@ def add_DiscoveryServiceServicer_to_server(servicer, server):
                     servicer.Register,
                     request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterResponse.SerializeToString,
+            ),
+            'Heartbeat': grpc.unary_unary_rpc_method_handler(
+                    servicer.Heartbeat,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceHeartbeatRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceHeartbeatResponse.SerializeToString,
             ),
             'Deregister': grpc.unary_unary_rpc_method_handler(
                     servicer.Deregister,
@@ -254,10 +279,13 @@ def add_DiscoveryServiceServicer_to_server(servicer, server):
 class DiscoveryService:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-    its TTL expires, or when its node is DEAD or LEFT.
+    its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
     Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+
+    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+    weight, a host name, no end, or tags that this release would hide.
     """
 
     @staticmethod
@@ -304,6 +332,33 @@ class DiscoveryService:
             '/gossip.v1.DiscoveryService/Register',
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterRequest.SerializeToString,
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def Heartbeat(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/Heartbeat',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceHeartbeatRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceHeartbeatResponse.FromString,
             options,
             channel_credentials,
             insecure,

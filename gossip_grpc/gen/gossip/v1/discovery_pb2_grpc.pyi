@@ -29,10 +29,13 @@ GRPC_VERSION: str
 class DiscoveryServiceStub:
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-    its TTL expires, or when its node is DEAD or LEFT.
+    its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
     Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+
+    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+    weight, a host name, no end, or tags that this release would hide.
     """
 
     @_typing.overload
@@ -48,7 +51,13 @@ class DiscoveryServiceStub:
     another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
     """
     Register: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterRequest, _discovery_pb2.DiscoveryServiceRegisterResponse]
-    """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
+    """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
+    node moves the registration there.
+    """
+    Heartbeat: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceHeartbeatRequest, _discovery_pb2.DiscoveryServiceHeartbeatResponse]
+    """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
+    this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+    """
     Deregister: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterRequest, _discovery_pb2.DiscoveryServiceDeregisterResponse]
     """Removes an instance, regardless of how and at which nodes it was registered."""
     DeregisterScoped: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterScopedRequest, _discovery_pb2.DiscoveryServiceDeregisterScopedResponse]
@@ -56,7 +65,7 @@ class DiscoveryServiceStub:
     Resolve: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceResolveRequest, _discovery_pb2.DiscoveryServiceResolveResponse]
     """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
     the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
-    each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+    each call, so callers that take the first one spread their load by the weights. An empty result is not an error.
 
     While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
     """
@@ -68,15 +77,16 @@ class DiscoveryServiceStub:
     `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
     List: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListRequest, _discovery_pb2.DiscoveryServiceListResponse]
-    """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
+    """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
+    `is_foreign` ones, so the same address may appear once for each site.
+    """
     StartMaintenance: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceStartMaintenanceRequest, _discovery_pb2.DiscoveryServiceStartMaintenanceResponse]
-    """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-    from the process, and survives its restart, its move to another node and a new registration. A repeated call
-    replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
-    service.
+    """Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
+    cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
+    call replaces the reason, and adds the machine's new addresses. For a node, the caller must be allowed to register
+    every service.
 
-    Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
-    if 2,000 instances and nodes are in maintenance.
+    Fails with RECORD_LIMIT if 2,000 instances and nodes are in maintenance.
     """
     EndMaintenance: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceEndMaintenanceRequest, _discovery_pb2.DiscoveryServiceEndMaintenanceResponse]
     """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
@@ -87,10 +97,13 @@ class DiscoveryServiceStub:
 class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-    its TTL expires, or when its node is DEAD or LEFT.
+    its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
     Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+
+    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+    weight, a host name, no end, or tags that this release would hide.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -103,7 +116,13 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
     """
     Register: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterRequest, _discovery_pb2.DiscoveryServiceRegisterResponse]  # type: ignore[assignment]
-    """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
+    """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
+    node moves the registration there.
+    """
+    Heartbeat: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceHeartbeatRequest, _discovery_pb2.DiscoveryServiceHeartbeatResponse]  # type: ignore[assignment]
+    """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
+    this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+    """
     Deregister: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterRequest, _discovery_pb2.DiscoveryServiceDeregisterResponse]  # type: ignore[assignment]
     """Removes an instance, regardless of how and at which nodes it was registered."""
     DeregisterScoped: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterScopedRequest, _discovery_pb2.DiscoveryServiceDeregisterScopedResponse]  # type: ignore[assignment]
@@ -111,7 +130,7 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     Resolve: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceResolveRequest, _discovery_pb2.DiscoveryServiceResolveResponse]  # type: ignore[assignment]
     """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
     the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
-    each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+    each call, so callers that take the first one spread their load by the weights. An empty result is not an error.
 
     While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
     """
@@ -123,15 +142,16 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
     List: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListRequest, _discovery_pb2.DiscoveryServiceListResponse]  # type: ignore[assignment]
-    """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
+    """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
+    `is_foreign` ones, so the same address may appear once for each site.
+    """
     StartMaintenance: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceStartMaintenanceRequest, _discovery_pb2.DiscoveryServiceStartMaintenanceResponse]  # type: ignore[assignment]
-    """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-    from the process, and survives its restart, its move to another node and a new registration. A repeated call
-    replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
-    service.
+    """Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
+    cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
+    call replaces the reason, and adds the machine's new addresses. For a node, the caller must be allowed to register
+    every service.
 
-    Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
-    if 2,000 instances and nodes are in maintenance.
+    Fails with RECORD_LIMIT if 2,000 instances and nodes are in maintenance.
     """
     EndMaintenance: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceEndMaintenanceRequest, _discovery_pb2.DiscoveryServiceEndMaintenanceResponse]  # type: ignore[assignment]
     """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
@@ -141,10 +161,13 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
 class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
-    its TTL expires, or when its node is DEAD or LEFT.
+    its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
     Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
     deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+
+    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
+    weight, a host name, no end, or tags that this release would hide.
     """
 
     @_abc_1.abstractmethod
@@ -167,7 +190,19 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _discovery_pb2.DiscoveryServiceRegisterRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceRegisterResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceRegisterResponse]]:
-        """Registers an instance with a TTL. To renew it, call again. A renewal at another node moves the registration there."""
+        """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
+        node moves the registration there.
+        """
+
+    @_abc_1.abstractmethod
+    def Heartbeat(
+        self,
+        request: _discovery_pb2.DiscoveryServiceHeartbeatRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceHeartbeatResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceHeartbeatResponse]]:
+        """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
+        this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+        """
 
     @_abc_1.abstractmethod
     def Deregister(
@@ -193,7 +228,7 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceResolveResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceResolveResponse]]:
         """Returns the healthy instances of a service, nearest first. Instances in the caller's zone come first, then those in
         the node's, then other zones by round-trip time, once the node has measured it. Equally near instances are shuffled on
-        each call, so callers that take the first one spread their load evenly. An empty result is not an error.
+        each call, so callers that take the first one spread their load by the weights. An empty result is not an error.
 
         While all instances are still `returning`, the call waits for the first one, or fails with UNAVAILABLE.
         """
@@ -217,7 +252,9 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _discovery_pb2.DiscoveryServiceListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceListResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceListResponse]]:
-        """Lists instances regardless of health, ordered by service, address and port, a page at a time."""
+        """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
+        `is_foreign` ones, so the same address may appear once for each site.
+        """
 
     @_abc_1.abstractmethod
     def StartMaintenance(
@@ -225,13 +262,12 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _discovery_pb2.DiscoveryServiceStartMaintenanceRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceStartMaintenanceResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceStartMaintenanceResponse]]:
-        """Takes an instance, or all instances of a node, out of every lookup until EndMaintenance. That needs no cooperation
-        from the process, and survives its restart, its move to another node and a new registration. A repeated call
-        replaces the reason, and adds a node's new instances. For a node, the caller must be allowed to register every
-        service.
+        """Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
+        cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
+        call replaces the reason, and adds the machine's new addresses. For a node, the caller must be allowed to register
+        every service.
 
-        Fails with INCOMPATIBLE_PROTOCOL while a running member has a release without maintenance, and with RECORD_LIMIT
-        if 2,000 instances and nodes are in maintenance.
+        Fails with RECORD_LIMIT if 2,000 instances and nodes are in maintenance.
         """
 
     @_abc_1.abstractmethod

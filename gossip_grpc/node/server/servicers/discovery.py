@@ -8,19 +8,19 @@ import random
 from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import aclosing, suppress
 from functools import partial
-from ipaddress import ip_address
 from typing import Any
 
 from gossip_grpc.common.partitions import PARTITIONED_STATUSES
-from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX
+from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX, key_at_node
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
-from gossip_grpc.node.discovery import checks, completeness, instances, maintenance, merge
+from gossip_grpc.node.discovery import checks, completeness, instances, labels, maintenance, merge
 from gossip_grpc.node.discovery.check_urls import check_storable
 from gossip_grpc.node.discovery.default_address import own_address
+from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance, Phase
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.discovery.unreachable import iter_with_unreachable
@@ -114,7 +114,9 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     async def Register(
         self, request: discovery_pb2.DiscoveryServiceRegisterRequest, context: Any
     ) -> discovery_pb2.DiscoveryServiceRegisterResponse:
-        ttl = checks.decode_seconds(request, "ttl", DEFAULT_TTL, 1, 86_400)
+        if request.is_permanent and request.ttl.ListFields():
+            raise LocalError("a permanent registration has no ttl; omit one of the two", field="ttl")
+        ttl = math.inf if request.is_permanent else checks.decode_seconds(request, "ttl", DEFAULT_TTL, 1, 86_400)
         claim = await self._parse_claim(request.registration, context, ttl)
         await self._catch_up_briefly(request, context)
         is_new = not self._registry.has_instance(claim.instance)
@@ -129,6 +131,15 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
                 await asyncio.wait_for(saved, DISK_WAIT_TIMEOUT)
         instance, session = self._replicated_instance(held)
         return discovery_pb2.DiscoveryServiceRegisterResponse(instance=instance, session=session)
+
+    async def Heartbeat(
+        self, request: discovery_pb2.DiscoveryServiceHeartbeatRequest, context: Any
+    ) -> discovery_pb2.DiscoveryServiceHeartbeatResponse:
+        instance = await self._parse_instance(request, context)
+        self._node.engine.writes.check_writable(is_urgent=True)  # a node that is joining or leaving cannot tell
+        if (held := self._registry.on_heartbeat(instance, request.problem)) is None:
+            return discovery_pb2.DiscoveryServiceHeartbeatResponse(session=common_pb2.Session())
+        return discovery_pb2.DiscoveryServiceHeartbeatResponse(found=True, session=self._replicated_instance(held)[1])
 
     async def Deregister(
         self, request: discovery_pb2.DiscoveryServiceDeregisterRequest, context: Any
@@ -149,26 +160,25 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         return discovery_pb2.DiscoveryServiceDeregisterScopedResponse(**self._deregister_instance(key, node_id))
 
     async def _parse_deregistration(self, request: Any, context: Any) -> str:
-        """Return the instance's key at this node, once the node has the caller's earlier registrations."""
+        """Return the instance's key at this node."""
+        return instances.key_of(await self._parse_instance(request, context), self._node.engine.store.origin.node_id)
+
+    async def _parse_instance(self, request: Any, context: Any) -> discovery_pb2.Instance:
+        """Return the instance that a request names, once the node has the caller's earlier registrations."""
         service, port = instances.check_service(request.service), instances.check_port(request.port)
         address, _ = await self._instance_address(request.address, context)
-        instance = discovery_pb2.Instance(service=service, address=address, port=port)
         await self._catch_up_briefly(request, context)
-        return instances.key_of(instance, self._node.engine.store.origin.node_id)
+        return discovery_pb2.Instance(service=service, address=address, port=port)
 
     def _deregister_instance(self, key: str, node_id: str | None) -> dict[str, Any]:
         """Deregister an instance at one node, or at all if `node_id` is None. Returns the fields of the response."""
         store = self._node.engine.store
         for one in instances.describe_records(store, store.leases.find_instance_records(key)):
-            owner = one.record.origin.node_id
-            if (
-                one.is_attended
-                and node_id in (None, owner)
-                and instances.stored_instance(one.record).stored_is_from_file
-            ):
+            owner, file = one.record.origin.node_id, instances.stored_instance(one.record).stored_file
+            if file and one.is_attended and node_id in (None, owner):
                 raise LocalError(
-                    f"the services file of {owner} lists this instance, and would register it again; remove it from "
-                    "that file, or take it out of lookups with `gossip-grpc service maintenance`"
+                    f"the services file {file[:200]!r} of {owner} lists this instance, and would register it again; "
+                    "remove it from that file, or take it out of lookups with `gossip-grpc service maintenance`"
                 )
         written = self._registry.deregister(key, node_id)
         session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
@@ -179,7 +189,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self, request: discovery_pb2.DiscoveryServiceResolveRequest, context: Any
     ) -> discovery_pb2.DiscoveryServiceResolveResponse:
         instances.check_service(request.service)
-        instances.check_tags(request.tags)
+        labels.check_tags(request.tags)
         instances.check_zone(request.zone)
         await self._wait_until_readable(request, context)
         engine, tags = self._node.engine, frozenset(request.tags)
@@ -207,7 +217,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     ) -> AsyncIterator[discovery_pb2.DiscoveryServiceWatchResponse]:
         if request.service:
             instances.check_service(request.service)
-        instances.check_tags(request.tags)
+        labels.check_tags(request.tags)
         instances.check_zone(request.zone)
         readable = self._node.guard.find_services(context, request.service)
         await self._wait_until_readable(request, context)
@@ -226,11 +236,13 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         readable = self._node.guard.find_services(context, request.service)
 
         def items(_: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Instance]]:
-            if request.include_unreachable:
+            if request.local_id:
+                listed = self._iter_with_local_id(request)
+            elif request.include_unreachable:
                 membership = self._node.engine.view.membership
                 listed = iter_with_unreachable(store, membership, request.service, last, self._node.driver.now())
             else:
-                listed = instances.iter_instances(store, request.service, last)
+                listed = instances.iter_instances(store, request.service, last, include_foreign=True)
             return (item for item in listed if matches_service(readable, item[1].service))
 
         records = ListedData((Kind.REGISTER,), instances.prefix_of(request.service))
@@ -244,6 +256,13 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         return discovery_pb2.DiscoveryServiceListResponse(
             instances=found, next_page_token=token, sync=self._node.encode_sync_state(), **state._asdict()
         )
+
+    def _iter_with_local_id(
+        self, request: discovery_pb2.DiscoveryServiceListRequest
+    ) -> Iterator[tuple[str, discovery_pb2.Instance]]:
+        key = self._registry.find_key(request.local_id)
+        if key.startswith(instances.prefix_of(request.service)):
+            yield from instances.iter_with_prefix(self._node.engine.store, key_at_node(key, ""))
 
     async def StartMaintenance(
         self, request: discovery_pb2.DiscoveryServiceStartMaintenanceRequest, context: Any
@@ -274,10 +293,11 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         readable = self._node.guard.find_services(context, request.service)
 
         def items(_: str, last: str | None) -> Iterator[tuple[str, discovery_pb2.Maintenance]]:
-            for key, order in maintenance.read_orders(self._node.engine.store).by_key.items():
-                one = order.stored.maintenance
-                is_wanted = request.service in ("", one.service) and matches_service(readable, one.service)
-                if key > (last or "") and (is_wanted or one.node_id):
+            store = self._node.engine.store
+            orders = maintenance.read_orders(store).by_key
+            for key in filter(orders.__contains__, store.registers.keys.after(MAINTENANCE_PREFIX, last)):
+                one = orders[key].stored.maintenance
+                if one.node_id or (request.service in ("", one.service) and matches_service(readable, one.service)):
                     yield key, one
 
         records = ListedData((Kind.REGISTER,), MAINTENANCE_PREFIX)
@@ -342,14 +362,14 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     async def _parse_claim(
         self, registration: discovery_pb2.Registration, context: Any, ttl: float = 0.0
     ) -> InstanceClaim:
-        """Validate a registration, and return it as a claim for the registry.
+        """Validate a registration, and return it as a claim for the registry. `ttl` is 0 for a call that holds it.
 
         Raises:
             LocalError: the registration is invalid.
         """
         instances.check_service(registration.service, "registration.service")
         port = instances.check_port(registration.port, "registration.port")
-        tags = instances.check_tags(registration.tags, "registration.tags")
+        tags = labels.check_tags(registration.tags, "registration.tags")
         address, is_local = await self._instance_address(
             registration.address, context, "registration.address", registration.route
         )
@@ -359,6 +379,10 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             if registration.HasField("check")
             else None
         )
+        if check is not None and (check.heartbeat or check.deregister_after) and ttl != math.inf:
+            field = "check.heartbeat" if check.heartbeat else "check.deregister_after"
+            raise LocalError(f"{field} needs a permanent registration, because any other ends by itself", field=field)
+        weight = registration.weight if registration.HasField("weight") else 1
         hold = _check_hold(registration.hold) if registration.HasField("hold") else None
         is_draining = registration.draining and not (hold is not None and registration.serves_under_hold)
         instance = discovery_pb2.Instance(
@@ -367,16 +391,23 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             port=port,
             tags=tags,
             health=instances.DRAINING if is_draining else instances.HEALTHY,
-            ttl=encode_duration(ttl) if ttl else None,
+            ttl=encode_duration(ttl) if 0 < ttl < math.inf else None,
             zone=instances.check_zone(registration.zone, "registration.zone"),
             hold=hold,
+            id=registration.id,
+            metadata=registration.metadata,
+            weight=labels.check_weight(weight, "registration.weight"),
+            is_permanent=ttl == math.inf,
         )
+        labels.check_labels(instance, "registration.")
         caller = registration.holder[:64] or _connection_of(context)
         holder_ids = {merge.TTL_HOLDER} if ttl else set()
         if not ttl or (is_draining and registration.holder):  # a renewal can drain its holder's call
             holder_ids.add(merge.identify_holder(registration.holder[:64]))
         spec = check and registration.check
-        return InstanceClaim(instance, check, spec, caller, frozenset(holder_ids), is_in_process=context is None)
+        return InstanceClaim(
+            instance, check, spec, caller, frozenset(holder_ids), is_in_process=context is None, is_local=is_local
+        )
 
     def _replicated_instance(self, held: LocalInstance) -> tuple[discovery_pb2.Instance, common_pb2.Session | None]:
         """Return an instance as it is replicated, and the session token of its last write."""
@@ -391,9 +422,9 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         """Return an instance's address, and whether its client is on this machine."""
         caller = callers.address_of(context)
         if given:
-            address = instances.check_address(given, field)
+            address = instances.check_host(given, field)
             # Loopback would mean this node's machine, not the client's
-            if caller is not None and ip_address(address).is_loopback:
+            if caller is not None and scope_of(address).is_loopback:
                 raise LocalError(
                     f"{field} is {given}, which other machines cannot "
                     f"reach; omit it to use {caller}, or give another one",

@@ -9,12 +9,12 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Maintenance, StoredMaintenance
 from gossip_grpc.node.discovery import instances, maintenance
+from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.maintenance import MAX_ORDERS, Order
 from gossip_grpc.node.discovery.networks import host_of, is_same_machine, site_of
-from gossip_grpc.node.discovery.registrations import MAX_INSTANCES
 
-MAX_NODE_INSTANCES = 2 * MAX_INSTANCES
-"""Instances that a node's order follows to other nodes. Repeated calls add to them, and displace the oldest."""
+MAX_ADDRESSES = 256
+"""The addresses of a machine in its node's order. Repeated calls add to them, and displace the oldest."""
 
 
 def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[Maintenance, int, Record]:
@@ -41,14 +41,24 @@ def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[M
         stored = StoredMaintenance(maintenance=asked, node_id=node_id)
         stored.site, stored.host = site_of(store, node_id), host_of(store, node_id)
         stored.maintenance.start_time.FromMilliseconds(store.unix_milliseconds(now))
-    # These include the instances that this node's listing hides behind equal addresses of its own.
-    affected = set(map(maintenance.hash_instance, instances.list_at_node(store, asked.node_id, now)))
-    stored.instances[:] = [*affected, *(one for one in stored.instances if one not in affected)][:MAX_NODE_INSTANCES]
+    present = instances.list_on_machine(store, asked.node_id, now)
+    found = [address for one in present for address in (one.address, one.ip) if address]
+    addresses = dict.fromkeys(address for address in (*found, *stored.addresses) if not scope_of(address).is_loopback)
+    stored.addresses[:] = list(addresses)[:MAX_ADDRESSES]
     key = maintenance.key_of(stored.maintenance, stored.node_id)
     record = engine.writes.put(key, stored.SerializeToString(), now, ttl=MAX_TTL)  # the core follows only leases
-    orders, listed = maintenance.read_orders(store), instances.iter_instances(store, asked.service)
-    covered = (each for _, each in listed if any(one.key == key for one in orders.find(each)))
-    return stored.maintenance, len(affected.union(map(maintenance.hash_instance, covered))), record
+    return stored.maintenance, _count_covered(store, stored, key, present), record
+
+
+def _count_covered(store: Store, stored: StoredMaintenance, key: str, present: list[Instance]) -> int:
+    """Count an order's instances. `present` has those that this node's listing may hide behind equal addresses."""
+    asked, orders = stored.maintenance, maintenance.read_orders(store)
+    prefix = instances.PREFIX if asked.node_id else instances.key_of(_as_instance(asked, ""), "")
+    covered = {instances.key_of(one, "") for one in present}
+    for _, one in instances.iter_with_prefix(store, prefix, include_foreign=True):
+        if any(order.key == key for order in orders.find(one, store.registers.get(instances.key_of(one, one.node_id)))):
+            covered.add(instances.key_of(one, ""))
+    return len(covered)
 
 
 def end_maintenance(engine: Engine, asked: Maintenance, now: float) -> list[Record]:
@@ -58,13 +68,19 @@ def end_maintenance(engine: Engine, asked: Maintenance, now: float) -> list[Reco
 
 def _find_orders(store: Store, asked: Maintenance) -> list[Order]:
     orders = maintenance.read_orders(store)
-    found = orders.by_key.values() if asked.node_id else orders.find(_locate(store, asked))
-    return [order for order in found if order.stored.maintenance.node_id == asked.node_id]
+    if not asked.node_id:
+        return orders.find(_locate(store, asked), None)
+    found = orders.by_key.get(maintenance.key_of(asked, asked.node_id))
+    return [] if found is None else [found]
+
+
+def _as_instance(asked: Maintenance, node_id: str) -> Instance:
+    return Instance(service=asked.service, address=asked.address, port=asked.port, node_id=node_id)
 
 
 def _locate(store: Store, asked: Maintenance) -> Instance:
     """Return the instance that an address means at this node, with this node's ID if it is not registered."""
     own = store.origin.node_id
-    unlisted = Instance(service=asked.service, address=asked.address, port=asked.port, node_id=own)
+    unlisted = _as_instance(asked, own)
     listed = instances.find_by_name(store, instances.name_of(instances.key_of(unlisted, own)))
     return listed if listed is not None and is_same_machine(store, asked.address, listed.node_id, own) else unlisted

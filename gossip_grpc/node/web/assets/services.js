@@ -13,7 +13,8 @@ const TONES = { healthy: "alive", unhealthy: "dead", unreachable: "suspect" };
 
 const count = (instances, wanted) => instances.filter(({ state }) => state === wanted).length;
 const byState = (a, b) => STATES.indexOf(a.state) - STATES.indexOf(b.state) || compareNames(a.key, b.key);
-const matches = (query, { service, endpoint, nodeId, zone, tags = [] }) => contains(query, service, endpoint, nodeId, zone, ...tags);
+const listPairs = (metadata = {}) => Object.entries(metadata).map((pair) => pair.join("=")).sort();
+const matches = (query, { service, endpoint, nodeId, zone, id, tags = [], metadata }) => contains(query, service, endpoint, nodeId, zone, id, ...tags, ...listPairs(metadata));
 
 export const describeMaintenance = ({ reason, nodeId, startTime }) => [`${reason} (${nodeId ? `node ${nodeId}, ` : ""}`, liveTime("age", startTime), ")"];
 const describeCause = ({ cause, maintenance }) => (maintenance ? describeMaintenance(maintenance) : cause);
@@ -114,7 +115,7 @@ export class Services extends Table {
 
 export class Instances extends Table {
   constructor(catalog) {
-    super("instance", ["Address", "Health", "Problem", "Node", "Zone", "Tags"], "Search by address, node, zone or tag");
+    super("instance", ["Address", "Health", "Problem", "Node", "Zone", "Tags", "Weight", "Metadata"], "Search by address, node, zone or tag");
     this.catalog = catalog;
     this.empty = "This service has no instances.";
     this.element.prepend(h("h2", {}, h("a", { href: "#services" }, "Services"), ` / ${this.options.service}`));
@@ -126,16 +127,19 @@ export class Instances extends Table {
     return this.firstRows(items.sort(byState), describeHealth(items) + this.catalog.caveat);
   }
 
-  row({ endpoint, state, cause, maintenance, nodeId, zone, tags = [] }) {
+  row({ endpoint, state, cause, maintenance, nodeId, zone, tags = [], id, weight = 1, metadata, isPermanent, isForeign }) {
+    const notes = [id, isPermanent && "permanent", isForeign && "private to its site"].filter(Boolean).join(", ");
     return h(
       "tr",
       {},
-      h("th", { scope: "row" }, endpoint),
+      h("th", { scope: "row" }, endpoint, notes && h("small", {}, ` ${notes}`)),
       h("td", {}, h("span", { class: `badge ${TONES[state] ?? "left"}` }, state)),
       h("td", { class: "long" }, describeCause({ cause, maintenance })),
       h("td", {}, nodeId),
       h("td", {}, zone),
       h("td", { class: "long" }, tags.join(", ")),
+      h("td", {}, String(weight)),
+      h("td", { class: "long" }, listPairs(metadata).join(", ")),
     );
   }
 }

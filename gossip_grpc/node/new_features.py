@@ -1,0 +1,17 @@
+"""Keeps data out of a cluster while a member of the last release would hide or drop it."""
+
+from __future__ import annotations
+
+from gossip_grpc.core.replica.store import Store
+from gossip_grpc.errors import LocalError, Reason
+
+
+def require_upgraded_members(store: Store, feature: str) -> None:
+    """Raise LocalError while a member runs the last release. One that is down counts too, because it may return."""
+    if store.marks.outdated:
+        name = min(store.marks.outdated)
+        remedy = f", or remove it with `gossip-grpc members forget {name}`" if name in store.leases.down else " first"
+        raise LocalError(
+            f"{feature} needs a release after 0.12.0 at every member; upgrade {name}{remedy}",
+            reason=Reason.INCOMPATIBLE_PROTOCOL,
+        )
