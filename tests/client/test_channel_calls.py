@@ -192,6 +192,37 @@ async def test_a_call_that_loses_its_connection_unsent_goes_to_another_instance(
     assert instance.calls == 2
 
 
+@pytest.mark.parametrize("service_config", [None, retry_config()], ids=["plain", "with retries"])
+async def test_calls_follow_the_weights_of_the_connected_instances(shop, service_config):
+    stable, canary = shop.add(), shop.add()
+    shop.client.renew("shop", stable.port, weight=19, ttl=3600)
+    async with shop.connect("aio unary", service_config) as channel:
+        await until_connected(channel, 2)
+        for _ in range(40):
+            await call(channel, "aio unary")
+    assert (stable.calls, canary.calls) == (38, 2)
+    shop.client.renew("shop", shop.add_unreachable(), weight=60_000, ttl=3600)
+    async with shop.connect("aio unary", service_config) as channel:
+        await until_connected(channel, 2)
+        assert [await call(channel, "aio unary") for _ in range(40)].count(canary.port) < 14
+
+
+@pytest.mark.parametrize("service_config", [None, retry_config()], ids=["plain", "with retries"])
+async def test_an_instance_with_a_host_name_gets_calls_and_passes_on_unsent_ones(shop, service_config, monkeypatch):
+    by_address, named, lost = shop.add(), shop.add(), shop.add_unreachable()
+    for port in named.port, lost:
+        shop.client.deregister("shop", port)
+        shop.client.renew("shop", port, address="localhost", ttl=3600)
+    try:
+        async with shop.connect("aio unary", service_config) as channel:
+            await until_connected(channel, 2)
+            lose_next_connection(monkeypatch, lost)
+            assert {await call(channel, "aio unary") for _ in range(5)} == {by_address.port, named.port}
+    finally:
+        for port in named.port, lost:
+            shop.client.deregister("shop", port, address="localhost")
+
+
 @every_form
 async def test_wait_for_ready_reaches_a_replacement_and_other_calls_fail_meanwhile(shop, form):
     old = shop.add_unreachable()

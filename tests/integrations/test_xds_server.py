@@ -23,6 +23,7 @@ from gossip_grpc.integrations.xds import server as xds
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from gossip_grpc.integrations.xds.resources import ENDPOINTS_TYPE, LISTENER_TYPE
 from gossip_grpc.integrations.xds.server import ADS_SERVICE, MAX_SUBSCRIPTIONS, XdsServer
+from tests.node.discovery.test_discovery import seen
 from tests.node.server.http2 import frames
 from tests.support import networks
 from tests.support.nodes import until
@@ -56,6 +57,20 @@ async def read_ports(call: Any) -> set[int]:
     [assignment] = await read_resources(call)
     endpoints = [each.endpoint for locality in assignment.endpoints for each in locality.lb_endpoints]
     return {endpoint.address.socket_address.port_value for endpoint in endpoints}
+
+
+async def test_each_weight_is_a_locality_and_a_host_name_is_its_address(node: Node) -> None:
+    await node.renew("web", 80, address="10.0.0.1")
+    for address, port in ("10.0.0.1", 81), ("127.0.0.1", 82), ("localhost", 82), ("localhost", 83):
+        await node.renew("web", port, address=address, weight=19)
+    await seen(node, "web", lambda found: sum(bool(one.ip) for one in found) == 2)
+    async with open_stream(node.client_address) as call:
+        await call.write(DiscoveryRequest(type_url=ENDPOINTS_TYPE, resource_names=["web"]))
+        [assignment] = await read_resources(call)
+    light, heavy = assignment.endpoints
+    assert (light.load_balancing_weight, heavy.load_balancing_weight, light.locality != heavy.locality) == (1, 57, True)
+    found = [(one.endpoint.address.socket_address.address, one.load_balancing_weight) for one in heavy.lb_endpoints]
+    assert found == [("10.0.0.1", 19), ("127.0.0.1", 19), ("127.0.0.1", 19)]
 
 
 async def test_a_rejected_update_is_logged_and_not_sent_again(node: Node, caplog: pytest.LogCaptureFixture) -> None:

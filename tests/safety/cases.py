@@ -157,7 +157,9 @@ async def create_data(node, request):
             past_member = Origin(f"past-{name}", 1)  # only the share of such a member is compacted
             share = Record(Kind.COUNTER_SHARE, (name, past_member), past_member, 1, 1, (1, 0))
             node.driver.step(partial(node.engine.store.merge, [share]))
-            if hasattr(request, "port"):
+            if request.DESCRIPTOR.name == "DiscoveryServiceHeartbeatRequest":
+                await node.register_permanently(name, request.port, address=request.address, heartbeat=3600)
+            elif hasattr(request, "port"):
                 await node.renew(name, request.port, address=request.address, ttl=3600)
             if request.DESCRIPTOR.name == "DiscoveryServiceEndMaintenanceRequest":
                 await node.start_maintenance(name, request.port, address=request.address, reason="why")

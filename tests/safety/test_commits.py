@@ -21,6 +21,7 @@ NOT_DURABLE = {
     "batched hits are acknowledged from memory": "CounterService.LimitBatch CounterService.ReportHits",
     "the registration ends with its stream": "DiscoveryService.Hold",
     "a failing disk must not keep an instance listed": "DiscoveryService.Deregister DiscoveryService.DeregisterScoped",
+    "the next heartbeat repeats it": "DiscoveryService.Heartbeat",
     "membership changes by gossip": """ClusterService.SetTags ClusterService.ForgetMember ClusterService.Join
         ClusterService.Leave ClusterService.LeaveAfterHandover""",
 }

@@ -135,6 +135,11 @@ def find_by_tags(trial, method):
     return len(trial.call(f"DiscoveryService.{method}", service=trial.name, tags=trial.pick(["blue", "new"])).instances)
 
 
+def register_with_metadata(trial):
+    trial.register(metadata=dict.fromkeys(trial.pick(["blue", "new"]), "value"))
+    return sum("new" in getattr(one, "metadata", ()) for one in trial.client.resolve(trial.name))
+
+
 def register_with_tags(trial):
     trial.register(tags=trial.pick(["blue", "new"]))
     return len(trial.client.resolve(trial.name, tags=["new"]))
@@ -249,6 +254,7 @@ SCENARIOS = {
     "DiscoveryServiceResolveRequest.tags": lambda trial: find_by_tags(trial, "Resolve"),
     "DiscoveryServiceWatchRequest.tags": lambda trial: find_by_tags(trial, "Watch"),
     "Registration.tags": register_with_tags,
+    "Registration.metadata": register_with_metadata,
     "Route.sources": lambda trial: register_by_route(trial, sources=trial.pick([FOREIGN_IPS[0], "127.0.0.1"])),
     "Route.targets": register_by_targets,
     "EventServiceSubscribeRequest.topics": subscribe_to_topics,

@@ -286,6 +286,12 @@ def use_new_fields(node):
     read_two_pages(node, "DiscoveryService.ListMaintenance", service="new", session=session)
     for name, target in ("instance", instance), ("node", {"node_id": node.node_id}):
         node.call("DiscoveryService.EndMaintenance", name, **target, session=session)
+    check = {"heartbeat": "3600s", "deregister_after": "3600s"}
+    lasting = instance | {"id": "one", "metadata": {"version": "2"}, "weight": 5, "check": check}
+    node.call("DiscoveryService.Register", "permanent", registration=lasting, is_permanent=True)
+    node.call("DiscoveryService.Heartbeat", **instance, problem="why", session=session)
+    node.call("DiscoveryService.List", "by its ID", local_id="one")
+    node.call("DiscoveryService.Deregister", "permanent", **instance)
 
 
 def use_options(node):

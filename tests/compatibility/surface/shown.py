@@ -74,6 +74,8 @@ event publish: deploys v1
 event subscribe: * | event
 service register: web 8080 --host 10.0.0.7 --tag v2 --ttl 1h
 service register: ill 1 --host 127.0.0.1 --check tcp:// --ttl 1h
+service register: job 1 --host 10.0.0.7 --permanent --heartbeat 1h --id one --metadata name=value
+service heartbeat: job 1 --host 10.0.0.7
 service maintenance start: other 80 --host 10.0.0.7 --reason why
 service maintenance start: other 81 --host 10.0.0.7 --reason why
 service maintenance list:

@@ -398,9 +398,11 @@ def test_a_fence_hides_an_instance_even_in_its_grace_period(order):
 
 def test_a_change_of_maintenance_resets_the_readers_caches_and_can_wake_watchers():
     store = store_with_instances()
-    store.leases.service_stamps["\0service/web/"] = store.leases.maintenance_cache = object()
+    store.merge([lease(f"{MAINTENANCE_PREFIX}node/unread", "v", C, 3, node_bound=True)], 0.0)
+    store.leases.service_stamps["\0service/web/"], changed = object(), []
+    store.leases.on_order_change = changed.append
     store.merge([lease(f"{MAINTENANCE_PREFIX}node/b", "v", C, 2, node_bound=True)], 0.0)
-    assert (store.leases.service_stamps, store.leases.maintenance_cache) == ({}, None)
+    assert (store.leases.service_stamps, changed) == ({}, [f"{MAINTENANCE_PREFIX}node/b"])
     store.changes.set_watched(on=True)
     for key in "\0local/b", "\0absent/b":
         store.registers.touch(key)

@@ -389,14 +389,22 @@ async def test_a_service_name_must_be_a_dns_label(node: Node, name: str) -> None
 @pytest.mark.parametrize(
     ("wrong", "why"),
     [
-        ({"tags": ["a b"]}, r"tags\[0\] is 'a b'; expected 1 to 128 characters"),
+        ({"tags": [""]}, r"tags\[0\] is ''; expected printable text"),
         ({"tags": ["ok", "a\n"]}, r"tags\[1\]"),
-        ({"tags": ["`id`"]}, r"tags\[0\]"),
-        ({"tags": ["--checkpoint-action=exec=sh"]}, r"tags\[0\] .* not starting with -"),
-        ({"tags": ['a"']}, r"tags\[0\]"),
-        ({"tags": ["{{x}}"]}, r"tags\[0\]"),
-        ({"tags": [str(number) for number in range(33)]}, "tags has 33 tags; at most 32 are allowed"),
-        ({"address": "example.org"}, "routable IP address"),
+        ({"tags": ["é" * 4_097]}, "tags has 8,194 bytes"),
+        ({"tags": [str(number) for number in range(65)]}, "tags has 65 tags; at most 64 are allowed"),
+        ({"id": "x" * 257}, "up to 256 printable characters"),
+        ({"weight": 0}, "weight is 0; expected 1 to 65535"),
+        ({"weight": 65_536}, "expected 1 to 65535"),
+        ({"metadata": {"": "x"}}, "expected a name"),
+        ({"metadata": {"a": "\x1b"}}, "only printable text"),
+        ({"metadata": {"a": "x" * 4_096}}, "metadata has 4,097 bytes"),
+        ({"metadata": dict.fromkeys(map(str, range(65)), "")}, "metadata has 65 entries"),
+        ({"metadata": ["a=b"]}, "must be a mapping"),
+        ({"address": "db.example:80"}, "or a host name without a port"),
+        ({"address": "10.0.0"}, "routable IP address"),
+        ({"address": "0x7f000001"}, "routable IP address"),
+        ({"address": "-o"}, "routable IP address"),
         ({"address": "0.0.0.0"}, "routable IP address"),  # noqa: S104  it is refused
         ({"address": "fe80::1%eth0"}, "routable IP address"),
         ({"address": "169.254.0.1"}, "routable IP address"),
@@ -416,8 +424,8 @@ async def test_a_registration_that_breaks_a_rule_is_rejected(node: Node, wrong: 
 
 
 async def test_a_tag_that_no_instance_can_have_is_rejected_and_not_just_not_found(node: Node) -> None:
-    with pytest.raises(InvalidArgumentError, match=r"tags\[0\] is 'v2; eu'; expected 1 to 128 characters"):
-        await node.resolve("web", tags=["v2; eu"])
+    with pytest.raises(InvalidArgumentError, match=r"tags\[0\] is 'v2\\neu'; expected printable text"):
+        await node.resolve("web", tags=["v2\neu"])
 
 
 @pytest.mark.parametrize(
@@ -430,7 +438,10 @@ async def test_a_tag_that_no_instance_can_have_is_rejected_and_not_just_not_foun
         {"address": "not an address"},
         {"address": "10.0.0.01"},
         {"address": "2001:db8::1%$(id)"},
-        {"tags": ["a b"]},
+        {"tags": ["a\nb"]},
+        {"ip": "1.2"},
+        {"weight": 65_536},
+        {"id": "\x1b"},
         {"health": 99},
         {"cause": "\x1b[2J"},
         {"cause": "x" * 501},
@@ -517,15 +528,15 @@ async def test_releasing_one_holder_applies_the_remaining_claims() -> None:
         await node.wait_ready()
         async with node.register("web", 8080, tags=["old"]) as old:
             async with node.register("web", 8080, tags=["new"]) as new:
-                await seen(node, "web", described(("new",), "healthy"))
+                await seen(node, "web", described(("new", "old"), "healthy"))
                 await new.drain(0)
                 await seen(node, "web", described(("old",), "healthy"))
                 await old.drain(0)
-                await seen(node, "web", described(("old",), "draining"))
+                await seen(node, "web", described(("old", "new"), "draining"))
                 await node.renew("web", 8080, tags=["timed"])
                 await seen(node, "web", described(("timed",), "healthy"))
             async with node.register("web", 8080, tags=["newest"]):
-                await seen(node, "web", described(("newest",), "healthy"))
+                await seen(node, "web", described(("newest", "timed"), "healthy"))
             await seen(node, "web", described(("timed",), "healthy"))
 
 
@@ -616,7 +627,7 @@ async def outcome(target: str, port: int) -> str:
     check = checks.decode_check(discovery_pb2.Check(target=target), "127.0.0.1", port, is_local=False)
     try:
         async with asyncio.timeout(DEADLINE):
-            await check.probe()
+            await check.probe("")
     except checks.CheckFailed as error:
         return str(error)
     return ""
@@ -1033,7 +1044,7 @@ async def test_a_service_of_the_file_is_deregistered_only_by_the_file(following:
         await other.wait_ready()
         await seen(other, "db", at(5432))
         for asked in node, other:
-            with pytest.raises(InvalidArgumentError, match=f"services file of {node.config.node_id} lists"):
+            with pytest.raises(InvalidArgumentError, match=f"services.toml' of {node.config.node_id} lists"):
                 await asked.deregister("db", 5432, address="127.0.0.1")
     await seen(node, "db", at(5432))
     file.write_text("service = []")

@@ -28,7 +28,7 @@ __all__ = ["browser"]  # a fixture
 
 EVIL = '"; $(id) `id` <img src=x onerror=alert(1)> {{ 7*7 }} \\'
 ODDEST_TAG = f"{string.ascii_letters}{string.digits}._:/@+=-"
-"""All characters that a tag may have."""
+"""All characters of a plain tag."""
 
 
 def wrong() -> dict[str, discovery_pb2.Instance]:
@@ -40,7 +40,7 @@ def wrong() -> dict[str, discovery_pb2.Instance]:
         {"address": f"10.0.0.1{EVIL}"},
         {"address": "10.0.0.1;}"},
         {"port": 99_999},
-        {"tags": [EVIL]},
+        {"ip": EVIL},
         {"tags": ["two\nlines"]},
         {"health": 99},
         {"cause": "\x1b[2J\n"},
@@ -86,7 +86,9 @@ async def test_prometheus_gets_only_valid_addresses_and_labels(node: Node) -> No
 
 
 @pytest.mark.real
-async def test_template_values_have_no_shell_or_nginx_metacharacters(node: Node, tmp_path: Path) -> None:
+async def test_template_addresses_and_plain_tags_have_no_shell_or_nginx_metacharacters(
+    node: Node, tmp_path: Path
+) -> None:
     out = tmp_path / "out"
     template = "{% for one in service('web') %}server {{ one }}; # {{ one.tags[0] }}\n{% endfor %}"
     assert await rendered(node, template, out) == (0, "")

@@ -20,7 +20,7 @@ async def test_an_https_check_loads_no_ca_certificates(monkeypatch: pytest.Monke
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
         with pytest.raises(checks.CheckFailed, match="no connection"):
-            await plan("https:///health", closed.getsockname()[1]).probe()
+            await plan("https:///health", closed.getsockname()[1]).probe("")
 
 
 @pytest.mark.parametrize(("target", "per_second"), [("http:///health", 500), ("https:///health", 100)])

@@ -2,8 +2,10 @@
 
 import asyncio
 import json
+import statistics
 import time
 from contextlib import aclosing
+from functools import partial
 
 import pytest
 from click.testing import CliRunner
@@ -14,11 +16,13 @@ from gossip_grpc.client.operations.discovery import watch_service
 from gossip_grpc.client.operations.instance_lists import withdrawn_instances
 from gossip_grpc.common import instance_lists
 from gossip_grpc.errors import GossipError, InvalidArgumentError
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Maintenance
 from gossip_grpc.node.server.servicers import maintenance
 from tests.node.discovery.test_consumers import ask_dns, ask_http, ports, query
 from tests.support.nodes import agree, blocking_cluster, cluster, config, until
 from tests.support.processes import DEADLINE
 from tests.support.timing import lengthen
+from tests.support.work import count_work
 
 HOST = {"address": "192.0.2.7"}
 
@@ -66,34 +70,74 @@ async def test_it_survives_a_move_a_new_registration_and_a_restart_of_all_nodes(
         assert [one async for one in a.list_maintenance("other")] == []
 
 
-async def test_a_nodes_maintenance_covers_its_instances_wherever_they_move_and_its_new_ones():
-    async with cluster(2) as (a, b):
-        for node, port in (a, 1), (a, 2), (b, 2), (b, 3):
-            await node.renew("web", port, **HOST, ttl=3600)
-            await agree(a, b)
-        async with b.watch_service("web") as watch:
-            await watch.read(DEADLINE)
-            assert await b.start_maintenance(node_id="n0", reason="kernel") == 1
-            assert ports(await watch.read(DEADLINE)) == [2, 3]
-        await b.renew("web", 1, **HOST), await a.renew("web", 4, **HOST)
-        await b.start_maintenance("web", 3, **HOST, reason="own")
+@pytest.fixture
+async def machines(monkeypatch):
+    """The nodes a and b on two machines. a's also has the addresses 10.0.1.x."""
+    async with Node(config("a")) as a, Node(config("b", a, advertise="other-host.invalid:7946")) as b:
+        monkeypatch.setattr(a.registry, "has_address", lambda address: address.startswith("10.0.1."))
         await agree(a, b)
-        assert ports(await a.resolve("web")) == [2]
-        assert not await a.end_maintenance("web", 1, **HOST)
-        assert await a.end_maintenance(node_id="n0")
-        assert ports(await a.resolve("web")) == [1, 2, 4]
+        yield a, b
 
 
-async def test_a_repeated_call_adds_the_new_instances_of_a_node():
-    async with cluster(2) as (a, b):
-        assert await a.start_maintenance(node_id="n0", reason="kernel") == 0
-        for port in 1, 2:
-            await a.renew("web", port, **HOST)
-            assert await a.start_maintenance(node_id="n0", reason="kernel") == port
-            await agree(a, b)
-            await b.renew("web", port, **HOST)
-            await agree(a, b)
-        assert await b.resolve("web") == []
+async def test_a_nodes_maintenance_covers_its_machine_and_not_its_clients(machines):
+    a, b = machines
+    own, far = {"address": "10.0.1.1", "ttl": 3600}, {**HOST, "ttl": 3600}
+    await a.renew("web", 1, **own), await a.renew("web", 2, **far), await b.renew("web", 3, **far)
+    await agree(a, b)
+    async with b.watch_service("web") as watch:
+        await watch.read(DEADLINE)
+        assert await b.start_maintenance(node_id="a", reason="kernel") == 1
+        assert ports(await watch.read(DEADLINE)) == [2, 3]
+    await b.renew("web", 1, **own), await b.renew("web", 4, **own), await a.renew("web", 3, **far)
+    await a.renew("web", 5, address="10.0.1.2", ttl=3600)
+    await b.start_maintenance("web", 2, **HOST, reason="own")
+    await agree(a, b)
+    assert [ports(await node.resolve("web")) for node in machines] == [[3], [3]]
+    assert not await a.end_maintenance("web", 1, address="10.0.1.1")
+    assert await a.end_maintenance(node_id="a")
+    assert ports(await a.resolve("web")) == [1, 3, 4, 5]
+
+
+async def test_a_repeated_call_adds_the_new_addresses_of_a_machine(machines):
+    a, b = machines
+    assert await a.start_maintenance(node_id="a", reason="kernel") == 0
+    for count in 1, 2:
+        await a.renew("web", 1, address=f"10.0.1.{count}", ttl=3600)
+        assert await a.start_maintenance(node_id="a", reason="kernel") == count
+        await agree(a, b)
+        await b.renew("web", 1, address=f"10.0.1.{count}", ttl=3600)
+        await agree(a, b)
+    assert await b.resolve("web") == []
+
+
+async def test_a_virtual_address_leaves_the_maintenance_with_its_machine(machines, monkeypatch):
+    a, b = machines
+    await a.renew("db", 1, address="10.0.1.100", ttl=3600)
+    assert await a.start_maintenance(node_id="a", reason="kernel") == 1
+    await agree(a, b)
+    monkeypatch.setattr(b.registry, "has_address", lambda _: True)
+    await b.renew("db", 1, address="10.0.1.100", ttl=3600)
+    assert ports(await b.resolve("db")) == [1]
+
+
+async def test_without_a_failover_grace_a_machine_includes_the_containers_of_its_node():
+    async with cluster(1, failover_grace=0) as (node,), AsyncClient(node.client_address) as container:
+        await container.renew("web", 1, **HOST)
+        assert await node.start_maintenance(node_id="n0", reason="kernel") == 1
+
+
+async def test_an_order_costs_the_same_beside_many_others(node):
+    def start(port):
+        asked = Maintenance(service="web", port=port, reason="why", **HOST)
+        node.driver.step(partial(maintenance.start_maintenance, node.engine, asked))
+
+    costs = []
+    for port in range(1, 101):
+        await node.renew("web", port, **HOST, ttl=3600)
+        with count_work() as work:
+            start(port)
+        costs.append(work.lines)
+    assert statistics.median(costs[-5:]) < 1.2 * statistics.median(costs[:5])
 
 
 @pytest.mark.parametrize("target", [{"node_id": "b"}, {"service": "agent", "port": 80, "address": "127.0.0.1"}])

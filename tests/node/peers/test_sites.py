@@ -124,10 +124,11 @@ async def test_branches_keep_their_instances_at_the_same_private_address_apart(s
     for branch in (left, right):
         await branch.renew(**printer, ttl=3600)
         await agree(*sites)
-    assert [await find_zones(node) for node in sites] == [["right"], ["left"], ["right"]]
+    assert [await find_zones(node) for node in sites] == [[], ["left"], ["right"]]
     await right.deregister(**printer)
     await right.deregister(**printer)
-    assert [await find_zones(node) for node in (hub, left)] == [["left"], ["left"]]
+    assert [await find_zones(node) for node in sites] == [[], ["left"], []]
+    assert [instance.zone async for instance in hub.instances()] == ["left"]
 
 
 async def test_maintenance_spares_the_same_private_address_at_another_branch(sites):

@@ -47,6 +47,7 @@ WRITES = {
     "discovery.Deregister": WEB | {"port": 1},
     "discovery.Hold": {"registration": WEB | {"port": 2}},
     "discovery.DeregisterScoped": WEB | {"port": 3, "scope": "DEREGISTER_SCOPE_ALL"},
+    "discovery.Heartbeat": WEB | {"port": 4},
     "discovery.StartMaintenance": WEB | {"port": 1, "reason": "why"},
     "discovery.EndMaintenance": WEB | {"port": 1},
 }
@@ -81,7 +82,7 @@ async def call(node, name):
 async def list_rejections(node):
     """Return the reason of each method's error, for the methods that would add data."""
     reasons = {}
-    for name in WRITES.keys() - {"discovery.Deregister", "discovery.DeregisterScoped"}:
+    for name in WRITES.keys() - {"discovery.Deregister", "discovery.DeregisterScoped", "discovery.Heartbeat"}:
         before = node.engine.store.live_count
         try:
             await call(node, name)
@@ -108,6 +109,7 @@ async def test_every_write_has_a_stamp_and_every_key_an_author(monkeypatch):
     monkeypatch.setattr(stamps, "SAMPLE_INTERVAL", 0.0)
     async with Node(config(history_prefixes=("*",))) as node:
         await node.renew("web", 3, address="127.0.0.1")
+        await node.register_permanently("web", 4, address="127.0.0.1", heartbeat=3600)
         store, unstamped = node.engine.store, []
         for name in WRITES:
             before = store.coverage.copy()
@@ -132,7 +134,7 @@ async def test_a_failing_disk_rejects_every_write(tmp_path):
             await until(lambda: node.storage.error)
             reasons = await list_rejections(node)
     assert set(reasons.values()) == {"DISK_FAILED"}
-    assert len(reasons) == len(WRITES) - 2
+    assert len(reasons) == len(WRITES) - 3
 
 
 async def test_a_retiring_node_rejects_every_write():
