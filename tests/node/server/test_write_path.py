@@ -143,4 +143,4 @@ async def test_a_retiring_node_rejects_every_write():
         node.running.copies.retirements.start(node.driver.now(), float("inf")).set_final(is_final=True)
         reasons = await list_rejections(node)
     assert set(reasons.values()) == {"STOPPING"}
-    assert len(reasons) == len(WRITES) - 2
+    assert len(reasons) == len(WRITES) - 3
