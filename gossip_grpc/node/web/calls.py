@@ -14,23 +14,25 @@ import contextlib
 import itertools
 import json
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from contextlib import AbstractContextManager
 from dataclasses import dataclass, replace
 from functools import cache
 from typing import Any
 from urllib.parse import parse_qsl, quote
 
 from google.protobuf import descriptor_pool, json_format
-from google.protobuf.message import Message
+from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.common import parsing
 from gossip_grpc.common.responses import REASON, empty
+from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.access.admission import AdmissionControl
-from gossip_grpc.node.server.fairness.clients import CALL_BYTES, ClientTable
+from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
 from gossip_grpc.node.server.methods import (
     MAX_DATA_REQUEST_BYTES,
     MethodTable,
@@ -41,6 +43,7 @@ from gossip_grpc.node.server.methods import (
 from gossip_grpc.node.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
 from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
 from gossip_grpc.node.web import http
+from gossip_grpc.node.web.connection_limits import ConnectionLimits, find_connection_limits
 from gossip_grpc.node.web.http import HttpExchange, TooLargeError
 from gossip_grpc.node.web.requests import UNSUPPORTED_CONDITION, FieldError, from_json, is_condition_name
 
@@ -211,7 +214,12 @@ class _StreamEncoder:
 class JsonCalls:
     """Serves the client API of one node over HTTP."""
 
-    def __init__(self, methods: MethodTable, clients: ClientTable | None = None) -> None:
+    def __init__(
+        self, methods: MethodTable, clients: ClientTable | None = None, limits: ConnectionLimits | None = None
+    ) -> None:
+        self._limits = limits or find_connection_limits()
+        self._long_calls = FairQuota(self._limits.long_calls)
+        self._requests: dict[HttpExchange, Call] = {}
         self._methods = methods
         self._clients = clients or ClientTable()
         self._admission = AdmissionControl()
@@ -223,7 +231,11 @@ class JsonCalls:
         async def serve() -> None:
             await route(exchange)
 
-        with self._clients.open_call(HttpCaller(exchange), exchange.path) as call:
+        if len(self._requests) >= self._limits.requests:
+            advice = f"the node already serves {len(self._requests):,} HTTP requests; nothing was done; retry shortly"
+            await send_error(exchange, LimitError(advice, reason=Reason.QUEUE_LIMIT))
+            return
+        with self._clients.open_call(HttpCaller(exchange), exchange.path) as call, self._count_request(exchange, call):
             call.client.calls += 1
             try:
                 call.check_capacity()
@@ -232,6 +244,39 @@ class JsonCalls:
             else:
                 await call.reserve_bytes(CALL_BYTES)
                 await call.run(serve())
+
+    @contextlib.contextmanager
+    def _count_request(self, exchange: HttpExchange, call: Call) -> Iterator[None]:
+        self._requests[exchange], exchange.is_counted = call, True
+        try:
+            yield
+        finally:
+            del self._requests[exchange]
+
+    @contextlib.contextmanager
+    def admit_long_call(self, exchange: HttpExchange) -> Iterator[None]:
+        """Let a request that has been read keep its connection for a long time.
+
+        Raises:
+            LimitError: its client has no slot for another long call.
+        """
+        client = client_of(HttpCaller(exchange))
+        if not self._long_calls.try_acquire(client):
+            raise LimitError(
+                f"the node already has {self._long_calls.used:,} streams and waiting calls on its HTTP port, and "
+                "keeps the other connections for further clients and for short calls; use another node, or gRPC",
+                reason=Reason.WATCH_LIMIT,
+            )
+        if (call := self._requests.get(exchange)) is not None:
+            call.set_bytes(0)  # or the client's later calls would wait for room until this one ends
+        try:
+            yield
+        finally:
+            self._long_calls.release(client)
+
+    def _admit_if_long(self, exchange: HttpExchange, method: RpcMethod, request: Any) -> AbstractContextManager[None]:
+        is_long = method.server_streaming or _has_wait(method, request)
+        return self.admit_long_call(exchange) if is_long else contextlib.nullcontext()
 
     async def reject(self, exchange: HttpExchange, error: ProtocolError, *, is_counted: bool = False) -> None:
         """Send the error for a call that is not admitted, after the delay that slows its client down."""
@@ -301,7 +346,8 @@ class JsonCalls:
                         raw = await turn.read_request(read_body(exchange))
                         request = await self._decode(form, method, raw)
                         await _check_waiting(caller)
-                        body = await self._methods.build_response(method.name, request, reservation, form.encode)
+                        with self._admit_if_long(exchange, method, request):
+                            body = await self._methods.build_response(method.name, request, reservation, form.encode)
             except (ProtocolError, _DeadlineExceededError) as error:
                 await send_error(exchange, error)
             else:
@@ -326,7 +372,7 @@ class JsonCalls:
             lambda: next(blanks, b""),
             longest,
         )
-        await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
+        await self._serve_while_connected(exchange, stream, method, request, caller)
 
     async def _serve_enveloped(
         self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
@@ -345,15 +391,27 @@ class JsonCalls:
                 keepalive_interval_of(caller) if method.server_streaming else None,
             )
             if method.client_streaming:
-                async with self._admission.admit_stream(client, lasts=method.server_streaming):
-                    await self._send_responses(exchange, stream, method, requests, caller)
+                with self.admit_long_call(exchange):
+                    async with self._admission.admit_stream(client, lasts=method.server_streaming):
+                        await self._send_responses(exchange, stream, method, requests, caller)
                 return
             with await self._admission.acquire_permit(client, self._clients.find_client(caller)):
                 request = await _single_request(requests)
         except ProtocolError as error:
             await send_error(exchange, error)
             return
-        await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
+        await self._serve_while_connected(exchange, stream, method, request, caller)
+
+    async def _serve_while_connected(
+        self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
+    ) -> None:
+        with contextlib.ExitStack() as stack:
+            try:
+                stack.enter_context(self._admit_if_long(exchange, method, request))
+            except LimitError as error:
+                await self.reject(exchange, error)
+            else:
+                await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
 
     async def _send_in_turns(
         self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
@@ -451,6 +509,17 @@ class _DeadlineExceededError(Exception):
     """The call has exceeded its caller's deadline."""
 
     status = Status(code=4, message="the node did not respond before the caller's deadline")
+
+
+def _has_wait(method: RpcMethod, request: Any) -> bool:
+    """Whether a request, which may still be encoded, asks the node to wait, as for a lock."""
+    if "wait" not in method.request.DESCRIPTOR.fields_by_name:
+        return False
+    try:
+        message: Any = method.request.FromString(request) if isinstance(request, bytes) else request
+    except DecodeError:
+        return False
+    return bool(message.HasField("wait"))
 
 
 async def _write_counted(writing: Awaitable[None], data: bytes, reservation: Reservation) -> None:

@@ -26,15 +26,11 @@ from gossip_grpc.common.platforms.sockets import (
     measure_abandonment,
 )
 from gossip_grpc.node.server.access.handshakes import HandshakeLog
+from gossip_grpc.node.web.connection_limits import find_connection_limits
 from gossip_grpc.process.config import addresses
 
 if TYPE_CHECKING:
     from gossip_grpc.process.security.tls_sessions import TlsSession
-
-MAX_CONNECTIONS = 1_000
-"""Concurrent connections. At the limit, the oldest one that is waiting for input is closed, so that slow clients cannot
-lock out others, such as a health probe.
-"""
 
 MAX_HEAD_BYTES = 16_384
 """The limit on a request's line and headers."""
@@ -92,6 +88,7 @@ class HttpExchange:
         peer: the client's address.
         is_encrypted: whether the connection uses TLS.
         extra_headers: added to the response, whatever its status.
+        is_counted: whether the request counts towards a limit, and so is never evicted once it has been read.
     """
 
     def __init__(self, connection: _HttpConnection, request: h11.Request) -> None:
@@ -111,6 +108,7 @@ class HttpExchange:
         self.peer = connection.peer
         self.is_encrypted = connection.tls is not None
         self.extra_headers: list[tuple[str, str]] = []
+        self.is_counted = False
 
     async def read_body(self, most: int) -> bytes:
         """Read the whole body.
@@ -219,10 +217,16 @@ class _HttpConnection:
         self._protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
         self._sent_ahead = b""  # of the next response
         self._probed_at = -inf
+        self._exchange: HttpExchange | None = None
         address = writer.get_extra_info("peername")
         self.is_reading = False
         """Whether the connection is waiting for input from the client."""
         self.peer = addresses.join(address[0], address[1]) if isinstance(address, tuple) else str(address or "")
+
+    @property
+    def is_evictable(self) -> bool:
+        """Whether the connection may be closed to make room for a new one."""
+        return self.is_reading or self._exchange is None or not self._exchange.is_counted
 
     @property
     def socket(self) -> Any:
@@ -252,8 +256,11 @@ class _HttpConnection:
     async def serve(self, handle: Handler) -> None:
         """Serve requests until one side closes the connection."""
         while (request := await self._next_request()) is not None:
-            exchange = HttpExchange(self, request)
-            await handle(exchange)
+            self._exchange = HttpExchange(self, request)
+            try:
+                await handle(self._exchange)
+            finally:
+                self._exchange = None
             if not self._is_reusable():
                 return
 
@@ -414,6 +421,9 @@ class HttpListener:
         handle: serves one request. An exception closes the connection.
         failed: called with unexpected exceptions.
         start_tls: starts a session for a client that begins with a TLS handshake; None for plain HTTP only.
+
+    Attributes:
+        limits: `handle` must enforce all but that of the connections.
     """
 
     def __init__(
@@ -423,6 +433,7 @@ class HttpListener:
         failed: Callable[[Exception], None],
         start_tls: Callable[[], TlsSession] | None = None,
     ) -> None:
+        self.limits = find_connection_limits()
         self._start_tls = start_tls
         self._socket = bound
         self._handle = handle
@@ -447,7 +458,7 @@ class HttpListener:
         await asyncio.gather(*serving, return_exceptions=True)
 
     async def _serve_connection(self, reader: asyncio.StreamReader, writer: asyncio.StreamWriter) -> None:
-        if len(self._serving) >= MAX_CONNECTIONS and not self._evict_idle_connection():
+        if len(self._serving) >= self.limits.connections and not self._evict_idle_connection():
             writer.close()
             return
         task = asyncio.current_task()
@@ -470,8 +481,8 @@ class HttpListener:
                 self._serving.pop(task, None)
 
     def _evict_idle_connection(self) -> bool:
-        """Close the oldest connection that is waiting for input, and return whether there was one."""
-        slow = next((task for task, connection in self._serving.items() if connection.is_reading), None)
+        """Close the oldest connection that may be closed, and return whether there was one."""
+        slow = next((task for task, connection in self._serving.items() if connection.is_evictable), None)
         if slow is None:
             return False
         del self._serving[slow]

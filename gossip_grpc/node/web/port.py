@@ -101,7 +101,7 @@ class HttpPort:
     def open(self, node: RunningNode, methods: MethodTable, registry: Registry) -> None:
         """Start serving the API and the metrics."""
         self._metrics = Metrics(node, methods, registry)
-        self._calls = JsonCalls(methods, node.clients)
+        self._calls = JsonCalls(methods, node.clients, self._listener.limits)
         self._requires_key_token = _requires_transport_identity(node)
         clients = node.certificates.clients
         self._tokens = lambda: clients.current.tokens if clients else ()

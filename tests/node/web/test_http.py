@@ -19,9 +19,12 @@ import h11
 import pytest
 
 from gossip_grpc import ConfigError, Node
+from gossip_grpc.node.server.fairness import clients
 from gossip_grpc.node.storage.writer import Storage
 from gossip_grpc.node.web import calls as web_calls
+from gossip_grpc.node.web import connection_limits
 from gossip_grpc.node.web import http as web_http
+from gossip_grpc.node.web.connection_limits import ConnectionLimits
 from gossip_grpc.node.web.port import HttpPort
 from tests.conftest import IN_CI
 from tests.support.nodes import config, until
@@ -225,14 +228,19 @@ async def test_a_client_that_never_finishes_its_request_is_disconnected(monkeypa
         writer.close()
 
 
+async def start_post(node: Node, method: str, body: bytes = b"{}") -> tuple[asyncio.StreamReader, asyncio.StreamWriter]:
+    reader, writer = await connect(node.http_address)
+    head = f"POST /gossip.v1.{method} HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+    writer.write(f"{head}Content-Length: {len(body)}\r\n\r\n".encode() + body)
+    return reader, writer
+
+
 async def test_slow_clients_make_room_for_others_but_not_those_that_are_being_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(web_http, "MAX_CONNECTIONS", 2)
-    watch = b"POST /gossip.v1.KeyValueService/Watch HTTP/1.1\r\nHost: x\r\nContent-Type: application/json\r\n"
+    monkeypatch.setattr(web_http, "find_connection_limits", lambda: ConnectionLimits(2, 1, 1))
     async with Node(config()) as node:
-        watching, watcher = await connect(node.http_address)
-        watcher.write(watch + b"Content-Length: 2\r\n\r\n{}")
+        watching, watcher = await start_post(node, "KeyValueService/Watch")
         assert await watching.readuntil(b"CURRENT")
         slow, writer = await connect(node.http_address)
         writer.write(b"GET /livez HTTP/1.1\r\nHos")
@@ -240,13 +248,29 @@ async def test_slow_clients_make_room_for_others_but_not_those_that_are_being_an
         assert await slow.read() == b""
         await node.kv.put("k", "v")
         assert await watching.readuntil(b'"k"')
-        second, second_watcher = await connect(node.http_address)
-        second_watcher.write(watch + b"Content-Length: 2\r\n\r\n{}")
-        assert await second.readuntil(b"CURRENT")
-        refused, third = await connect(node.http_address)
-        assert await refused.read() == b""
-        for one in (watcher, writer, second_watcher, third):
+        assert [(await ask(node.http_address, path)).status for path in ("/metrics", "/readyz")] == [429, 200]
+        for one in (watcher, writer):
             one.close()
+
+
+async def test_long_calls_leave_connections_for_short_ones(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(connection_limits, "current_file_limit", lambda: 28)
+    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", 16 * clients.CALL_BYTES)
+    async with Node(config()) as node, asyncio.timeout(DEADLINE):
+        await node.wait_ready()
+        calls, statuses = [], []
+        waiter = "LockService/GetLock", b'{"name": "a", "wait": "0.01s"}'
+        for call in *[("KeyValueService/Watch",)] * 25, waiter, ("KeyValueService/List",):
+            calls.append(await start_post(node, *call))
+            statuses.append(int((await calls[-1][0].readline()).split()[1]))
+        assert statuses == [200] * 16 + [429] * 10 + [200]
+        assert (await ask(node.http_address, "/livez")).status == 200
+        for _, writer in calls:
+            writer.close()
+        await until(lambda: not node.running.watchers.count)
+        reader, writer = await start_post(node, *waiter)
+        assert b" 200 " in await reader.readline()
+        writer.close()
 
 
 async def test_endless_headers_are_rejected(node: Node) -> None:
