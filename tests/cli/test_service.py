@@ -76,6 +76,12 @@ async def test_instances_are_listed_resolved_and_removed(node: Node) -> None:
         "cause": "",
         "ttl_seconds": 3600.0,
         "maintenance": None,
+        "id": "",
+        "metadata": {},
+        "weight": 1,
+        "ip": "",
+        "is_permanent": False,
+        "is_foreign": False,
         "node_id": "a",
         "zone": "",
     }

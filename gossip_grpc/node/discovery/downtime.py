@@ -5,6 +5,9 @@
 | it stopped gracefully | its leave |
 | a peer saw it fail | the first accusation, unless an accuser knew the node only from its own disk |
 | it wrote the instance's record | that write, if its clock follows the wall time |
+
+A run that has only restored an instance proves nothing about it, or a crash loop would keep it for ever. So the record
+keeps the start of the first outage until a holder calls.
 """
 
 from __future__ import annotations
@@ -19,7 +22,7 @@ from gossip_grpc.core.node.lifecycle import FormerRun
 from gossip_grpc.core.replica.store import Store
 
 
-def bound_downtime(store: Store, record: Record, former: FormerRun | None, now: float) -> float:
+def bound_downtime(store: Store, record: Record, former: FormerRun | None, now: float, restored_since: float) -> float:
     """Return the most seconds that can have passed since the node last vouched for this record."""
     unix_time = now + store.wall_offset
     bounds = [unix_time - _find_failure_time(store, record.origin)]
@@ -27,7 +30,8 @@ def bound_downtime(store: Store, record: Record, former: FormerRun | None, now: 
         bounds.append(former.downtime)
     if store.clock.uses_wall_time:
         bounds.append(unix_time - record.clock / TICKS_PER_SECOND)
-    return min((seconds for seconds in bounds if seconds > 0), default=inf)  # a time in the future proves nothing
+    last = min((seconds for seconds in bounds if seconds > 0), default=inf)  # a time in the future proves nothing
+    return max(last, unix_time - restored_since) if restored_since else last
 
 
 def _find_failure_time(store: Store, origin: Origin) -> float:

@@ -114,6 +114,7 @@ class LocalInstance:
         is_checked: whether it has a check, or had one before the node restarted.
         called_at: the clock of each holder's last call.
         stamps: the stamp of each holder in the record. A call that changes nothing, such as a renewal, keeps it.
+        restored_since: the Unix time since which only restarts have kept it registered; 0 after a holder's call.
         served_at: the clock of the last call that was not draining; 0 if there was none since the node started.
     """
 
@@ -131,6 +132,7 @@ class LocalInstance:
         self.is_checked = False
         self.called_at: dict[int, int] = {}
         self.stamps: dict[int, int] = {}
+        self.restored_since = 0.0
         self.served_at = 0
 
     @property
@@ -166,7 +168,7 @@ class LocalInstance:
             for token, name in sorted(more - {(stored.hold.token, stored.hold.name)})[-MAX_MORE_HOLDS:]:
                 stored.stored_more_holds.add(name=name, token=token)
         stored.stored_is_local, stored.stored_is_checked = self.is_local, self.is_checked
-        stored.stored_first_incarnation = first_incarnation
+        stored.stored_first_incarnation, stored.stored_restored_since = first_incarnation, self.restored_since
         stored.stored_is_unattended = self.phase is Phase.RESTORED
         stored.stored_is_in_process = all(claim.is_in_process for claim in claims)
         stored.stored_is_in_container = are_clients_local and not (self.is_local or stored.stored_is_in_process)

@@ -193,7 +193,7 @@ class Registrations:
         key = instances.key_of(claim.instance, store.origin.node_id)
         self._check_claim(key, claim, holder)
         held = self.instances.get(key) or self._add_instance(key, claim.instance)
-        held.phase, stamp = Phase.HELD, self._read_clock(now)
+        held.phase, held.restored_since, stamp = Phase.HELD, 0.0, self._read_clock(now)
         before = held.claims.copy(), held.called_at.copy(), held.stamps.copy()
         held.called_at |= dict.fromkeys(claim.holder_ids, stamp)
         held.stamps = held.called_at | held.stamps
@@ -522,11 +522,14 @@ class Registrations:
         # Only the instance can confirm a heartbeat check, so that keeps its health like a TTL.
         trusted_for = (check and check.heartbeat) or (-math.inf if is_checked else seconds)
         health = Health(instance.health == instances.HEALTHY, instance.cause, instance.cause_code)
-        if health.is_healthy and bound_downtime(self._store, record, former, now) > trusted_for:
+        downtime = bound_downtime(self._store, record, former, now, stored.stored_restored_since)
+        if health.is_healthy and downtime > trusted_for:
             health = AWAITING_CHECK if is_checked else AWAITING_HOLDER
         definition = _read_definition(self._store, record)
         held = self.instances[key] = LocalInstance(key, definition, health, is_local=is_local)
         held.is_checked, held.phase, held.ip = is_checked, Phase.HELD if ttl else Phase.RESTORED, instance.ip
+        if health.is_healthy and trusted_for < math.inf:
+            held.restored_since = now + self._store.wall_offset - downtime
         held.stamps, held.called_at = dict(stamps := instances.read_stamps(record)), dict(stamps)
         claim = InstanceClaim(definition, check, asked, "", frozenset(stamps), stored.stored_is_in_process)
         claim = claim._replace(is_local=scope_of(instance.ip).is_loopback)

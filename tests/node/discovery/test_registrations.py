@@ -181,6 +181,18 @@ CASES = {
     "and so does a graceful stop": Case(
         "1 renew n1 web 8s; 7 renew n1 web 8s; 12 leave n1 disk; 16 restart n1", "1 n1; 24 gone", 25
     ),
+    "a crash loop does not keep an instance that nobody renews": Case(
+        "1 renew n1 web 10s; 5 leave n1 disk; 7 restart n1; 11 leave n1 disk; 13 restart n1; 17 leave n1 disk; "
+        "19 restart n1",
+        "1 n1; 19 n1 unhealthy; 29 gone",
+        30,
+    ),
+    "but a renewal between the restarts does": Case(
+        "1 renew n1 web 10s; 5 leave n1 disk; 7 restart n1; 11 leave n1 disk; 13 restart n1; 15 renew n1 web 10s; "
+        "17 leave n1 disk; 19 restart n1",
+        "1 n1; 29 gone",
+        30,
+    ),
     "a restored instance waits for its call": Case(
         "1 hold n1 web w1; 2 crash n1 disk; 3 restart n1", "1 n1; 33 gone", 34
     ),

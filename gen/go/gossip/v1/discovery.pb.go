@@ -267,6 +267,8 @@ type Instance struct {
 	StoredFile string `protobuf:"bytes,40,opt,name=stored_file,json=storedFile,proto3" json:"stored_file,omitempty"`
 	// Only in stored records: the node's `failover_grace` is 0, which says that its clients run on its machine.
 	StoredIsInContainer bool `protobuf:"varint,41,opt,name=stored_is_in_container,json=storedIsInContainer,proto3" json:"stored_is_in_container,omitempty"`
+	// Only in stored records: the Unix time since which nothing but restarts of the node has kept the instance registered.
+	StoredRestoredSince float64 `protobuf:"fixed64,42,opt,name=stored_restored_since,json=storedRestoredSince,proto3" json:"stored_restored_since,omitempty"`
 	unknownFields       protoimpl.UnknownFields
 	sizeCache           protoimpl.SizeCache
 }
@@ -509,6 +511,13 @@ func (x *Instance) GetStoredIsInContainer() bool {
 		return x.StoredIsInContainer
 	}
 	return false
+}
+
+func (x *Instance) GetStoredRestoredSince() float64 {
+	if x != nil {
+		return x.StoredRestoredSince
+	}
+	return 0
 }
 
 // The hold of a lock (see LockService) on which an instance depends.
@@ -2859,8 +2868,7 @@ var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xef\n" +
-	"\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xa3\v\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2895,7 +2903,8 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x11stored_more_holds\x18' \x03(\v2\x17.gossip.v1.InstanceHoldR\x0fstoredMoreHolds\x12\x1f\n" +
 	"\vstored_file\x18( \x01(\tR\n" +
 	"storedFile\x123\n" +
-	"\x16stored_is_in_container\x18) \x01(\bR\x13storedIsInContainer\x1a;\n" +
+	"\x16stored_is_in_container\x18) \x01(\bR\x13storedIsInContainer\x122\n" +
+	"\x15stored_restored_since\x18* \x01(\x01R\x13storedRestoredSince\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +

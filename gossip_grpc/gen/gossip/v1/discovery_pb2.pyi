@@ -194,6 +194,7 @@ class Instance(_message.Message):
     STORED_MORE_HOLDS_FIELD_NUMBER: _builtins.int
     STORED_FILE_FIELD_NUMBER: _builtins.int
     STORED_IS_IN_CONTAINER_FIELD_NUMBER: _builtins.int
+    STORED_RESTORED_SINCE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service."""
     address: _builtins.str
@@ -242,6 +243,8 @@ class Instance(_message.Message):
     """Only in stored records: the path of the node's services file, if that lists the instance. At most 200 characters."""
     stored_is_in_container: _builtins.bool
     """Only in stored records: the node's `failover_grace` is 0, which says that its clients run on its machine."""
+    stored_restored_since: _builtins.float
+    """Only in stored records: the Unix time since which nothing but restarts of the node has kept the instance registered."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """The tags of all its registrations that are not draining, in the order in which they were given."""
@@ -313,10 +316,11 @@ class Instance(_message.Message):
         stored_more_holds: _abc.Iterable[Global___InstanceHold] | None = ...,
         stored_file: _builtins.str = ...,
         stored_is_in_container: _builtins.bool = ...,
+        stored_restored_since: _builtins.float = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "id", b"id", "ip", b"ip", "is_foreign", b"is_foreign", "is_permanent", b"is_permanent", "maintenance", b"maintenance", "metadata", b"metadata", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_file", b"stored_file", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_container", b"stored_is_in_container", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_more_holds", b"stored_more_holds", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "id", b"id", "ip", b"ip", "is_foreign", b"is_foreign", "is_permanent", b"is_permanent", "maintenance", b"maintenance", "metadata", b"metadata", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_file", b"stored_file", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_container", b"stored_is_in_container", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_more_holds", b"stored_more_holds", "stored_restored_since", b"stored_restored_since", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
