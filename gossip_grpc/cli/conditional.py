@@ -7,9 +7,18 @@ from typing import IO, TYPE_CHECKING
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import DURATION, Command, SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.cli.base import (
+    DURATION,
+    EXIT_CONDITION_FAILED,
+    Command,
+    SharedOptions,
+    durability_option,
+    node_options,
+    session_option,
+)
 from gossip_grpc.cli.editor import edit_value
 from gossip_grpc.cli.values import read_content
+from gossip_grpc.errors import ConditionFailedError
 
 if TYPE_CHECKING:
     from gossip_grpc.client import Applied, Client
@@ -20,6 +29,7 @@ if TYPE_CHECKING:
 @click.argument("value", required=False)
 @click.option("--file", type=click.File("rb"), metavar="PATH", help="Write the content of a file, as bytes.")
 @click.option("--ttl", type=DURATION, help="Expire the key after this TTL, such as 30s, 5m, 12h or 7d.")
+@click.option("--quiet", is_flag=True, help="Print no error if the key has a value. The exit code is still 7.")
 @durability_option
 @node_options()
 @session_option()
@@ -29,7 +39,9 @@ def create(
     key: str,
     value: str | None,
     file: IO[bytes] | None,
+    *,
     ttl: float | None,
+    quiet: bool,
     durability: str | None,
 ) -> None:
     """Write a key only if it has no value.
@@ -44,7 +56,13 @@ def create(
     content = read_content(value, file, "VALUE")
     with settings.client() as client:
         put = [Item(key, content, ttl or None)]
-        _report_writes(settings, client, client.kv.apply(conditions={key: None}, put=put, durability=durability))
+        try:
+            applied = client.kv.apply(conditions={key: None}, put=put, durability=durability)
+        except ConditionFailedError:
+            if quiet:
+                raise click.exceptions.Exit(EXIT_CONDITION_FAILED) from None
+            raise
+        _report_writes(settings, client, applied)
 
 
 @click.command(cls=Command)

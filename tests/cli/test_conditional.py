@@ -39,6 +39,13 @@ def editor(code):
     }
 
 
+def test_a_quiet_create_hides_only_that_the_key_has_a_value(nodes):
+    results = [run(node, "kv create nightly/1 x --quiet") for node in nodes]
+    assert [(result.exit_code, result.output) for result in results] == [(0, ""), (7, "")]
+    failed = run(nodes[0], f"kv create {'k' * 600} x --quiet")
+    assert (failed.exit_code, failed.stderr.startswith("Error: ")) == (2, True)
+
+
 def test_a_failed_condition_has_its_own_exit_code(nodes):
     assert [run(node, "kv create logins/ann 7").exit_code for node in nodes] == [0, 7]
     write = re.search(r"write ID +(\S+)", run(nodes[1], "kv get logins/ann --details").stdout)[1]
