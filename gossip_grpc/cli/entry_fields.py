@@ -60,6 +60,8 @@ def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None
         found.setdefault("node_bound", found.pop("ephemeral"))
     if "flags" in found:
         raise ValueError("flags is a field of Consul's export, whose values are base64; add --format consul")
+    if "kvs" in found:
+        raise ValueError("kvs is a field of etcd's export; add --format etcd")
     for name in sorted(found.keys() - {*FIELDS, *_IGNORED_FIELDS}):
         raise ValueError(parsing.unknown_name_message(name, FIELDS))
     if not isinstance(key := found.get("key"), str):

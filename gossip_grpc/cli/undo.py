@@ -6,7 +6,7 @@ Each write is conditional on the version that the history showed as current, so 
 from __future__ import annotations
 
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from enum import StrEnum
 from itertools import groupby
@@ -15,6 +15,7 @@ from operator import attrgetter
 from typing import TYPE_CHECKING, Any
 
 from gossip_grpc.cli import show
+from gossip_grpc.cli.batches import MAX_APPLY_BYTES, MAX_APPLY_KEYS, split_batches
 from gossip_grpc.cli.history_coverage import find_uncovered, has_missed
 from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.errors import ConditionFailedError, GossipError, Reason
@@ -22,8 +23,8 @@ from gossip_grpc.errors import ConditionFailedError, GossipError, Reason
 if TYPE_CHECKING:
     from gossip_grpc.client import Client, Dot, History, HistorySource, Version
 
-MAX_BATCH_KEYS, MAX_BATCH_BYTES = 100, 240 << 10
-"""What one Apply accepts, with room for the TTLs. A single value may be larger."""
+_MAX_BATCH_BYTES = MAX_APPLY_BYTES - (16 << 10)
+"""Leaves room for the TTLs."""
 
 MAX_ARRIVAL_DELAY = 2.0
 """Seconds after which a write reaches a node so late that the node may have missed the key's previous value."""
@@ -149,7 +150,8 @@ def _plan_key(versions: Sequence[Version], since: float, until: float, now: floa
 def apply_steps(client: Client, steps: Sequence[Step], durability: str | None, node_time: float) -> None:
     """Write the values of a plan. The step of a key that has changed meanwhile gets the outcome CONFLICT."""
     done, clock_offset = 0, node_time - time.monotonic()
-    for batch in _split_batches([step for step in steps if step.is_write]):
+    for writes in split_batches([step for step in steps if step.is_write], _size_of, MAX_APPLY_KEYS, _MAX_BATCH_BYTES):
+        batch = {step.version.key: step for step in writes}
         while batch:
             versions = {key: step.version for key, step in batch.items()}
             conditions = {key: step.expected for key, step in batch.items()}
@@ -210,17 +212,8 @@ def _write_versions(
     client.run(call)
 
 
-def _split_batches(steps: Sequence[Step]) -> Iterator[dict[str, Step]]:
-    batch: dict[str, Step] = {}
-    total = 0
-    for step in steps:
-        size = count_bytes(_value_of(step.version))
-        if batch and (len(batch) == MAX_BATCH_KEYS or total + size > MAX_BATCH_BYTES):
-            yield batch
-            batch, total = {}, 0
-        batch[step.version.key] = step
-        total += size
-    yield batch
+def _size_of(step: Step) -> int:
+    return count_bytes(_value_of(step.version))
 
 
 def _value_of(version: Version) -> str | bytes:

@@ -27,3 +27,11 @@ def read_content(given: str | None, file: IO[bytes] | None, name: str) -> str | 
 def count_bytes(value: str | bytes) -> int:
     """Return the size of a value as a node's limits count it."""
     return len(value.encode() if isinstance(value, str) else value)
+
+
+def decode_if_text(content: bytes) -> str | bytes:
+    """Choose the type of a value from a source that has only bytes: text if it is valid UTF-8."""
+    try:
+        return content.decode()
+    except UnicodeDecodeError:
+        return content

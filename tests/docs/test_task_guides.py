@@ -70,8 +70,12 @@ async def test_a_job_runs_on_one_of_three_workers(addresses, tmp_path):
     (tmp_path / "report.sh").write_text("#!/bin/sh\necho ran\n")
     (tmp_path / "report.sh").chmod(0o755)
     [claim] = scripts_of("coordination.md")
-    results = await asyncio.gather(*(run_shell(f"export GOSSIP_ADDRESS={one}\n{claim}") for one in addresses))
-    assert sorted((code, "ran" in output) for code, output in results) == [(0, True), (7, False), (7, False)]
+    results = await asyncio.gather(
+        *(run_shell(f"exec 2>&1; export GOSSIP_ADDRESS={one}\n{claim}") for one in addresses)
+    )
+    assert sorted(results) == [(0, ""), (0, ""), (0, "ran\n")]
+    code, output = await run_shell(f"exec 2>&1; export GOSSIP_ADDRESS={free_ports(1)[0]}\n{claim}")
+    assert (code, output.startswith("Error: "), "ran\n" in output) == (1, True, False)
 
     [marker] = re.findall(r"```python\n(.*?)```", read_section("coordination.md", "Until it is done"), re.DOTALL)
     printed = await asyncio.gather(*(run(marker.replace("127.0.0.1:7947", one)) for one in addresses))
@@ -107,27 +111,35 @@ async def test_no_request_fails_during_the_deployment(addresses, tmp_path):
     assert called == {old, new}
 
 
-async def test_strings_and_sets_are_copied_from_redis(addresses, tmp_path, monkeypatch):
-    monkeypatch.setenv("REDIS_URL", f"unix://{tmp_path}/redis.sock")
-    commands = "SET plain é\\nSET brief x EX 900\\nSADD admins ann bob\\nHSET hash a b\\n"
-    async with start_shell("exec redis-server --port 0 --unixsocket redis.sock --loglevel warning"):
-        cli = "redis-cli -s redis.sock"
+async def test_strings_and_sets_are_copied_from_redis(addresses):
+    port = free_ports(1)[0].partition(":")[2]
+    commands = "SET plain é\\nSET brief x EX 900\\nSADD admins ann bob\\n"
+    async with start_shell(f"exec redis-server --bind 127.0.0.1 --port {port} --loglevel warning"):
+        cli = f"redis-cli -p {port}"
         await run_shell(f"until {cli} ping; do sleep 0.1; done; printf '{commands}' | {cli}")
-        await run(*programs_of("docs/migration.md"))
+        assert await run_shell(scripts_of("migration.md")[0].replace("6379", port)) == (0, "3 entries written\n")
     async with AsyncClient(addresses[0]) as client:
         entries = {entry.key: (entry.value, bool(entry.expires_at)) async for entry in client.kv.list("")}
         assert entries == {"plain": ("é", False), "brief": ("x", True)}
         assert await client.set.get("admins") == {"ann", "bob"}
 
 
-async def test_keys_without_a_lease_are_copied_from_etcd(addresses, monkeypatch):
+async def test_keys_are_copied_from_etcd_with_their_leases(addresses, monkeypatch):
     clients, peers = (f"http://{address}" for address in free_ports(2))
     monkeypatch.setenv("ETCDCTL_ENDPOINTS", clients)
     ports = f"--listen-client-urls {clients} --advertise-client-urls {clients} --listen-peer-urls {peers}"
     fill = """until etcdctl put plain é; do sleep 0.1; done; etcdctl put empty ''
-        etcdctl put leased x --lease "$(etcdctl lease grant 900 | cut -d ' ' -f 2)"\n"""
+        printf '\\xff\\0' | etcdctl put binary
+        for ttl in 900 5000; do etcdctl put $ttl x --lease "$(etcdctl lease grant $ttl | cut -d ' ' -f 2)"; done\n"""
+    bare = "etcdctl get '' --prefix --write-out json | gossip-grpc kv load - --format etcd --dry-run 2>&1"
     async with start_shell(f"exec etcd {ports} 2> etcd.log"):
-        code, _ = await run_shell(fill + scripts_of("migration.md")[1])
-    assert code == 0
+        assert (await run_shell(fill + scripts_of("migration.md")[1]))[0] == 0
+        code, output = await run_shell(bare)
+    assert (code, "cannot load 2 keys whose lease" in output) == (6, True)
     async with AsyncClient(addresses[0]) as client:
-        assert {entry.key: entry.value async for entry in client.kv.list("")} == {"plain": "é", "empty": ""}
+        assert {entry.key: (entry.value, entry.expires_at) async for entry in client.kv.list("")} == {
+            "plain": ("é", None),
+            "empty": ("", None),
+            "binary": (b"\xff\0", None),
+            **{str(ttl): ("x", pytest.approx(time.time() + ttl, abs=DEADLINE)) for ttl in (900, 5000)},
+        }
