@@ -23,7 +23,7 @@ from gossip_grpc.client import AsyncClient, GossipError
 NAMES = "a", "b", "c"
 MEMORY_CAP = 256 << 20
 FILLS, BATCH_SIZE, CALLERS = 3, 1_000, 4
-SESSION_TTL = 60
+SESSION_TTL, MAX_LAG = 60, 60
 TIMED_WRITES = 3_000
 
 
@@ -112,13 +112,20 @@ class Run:
         self.logged_out += [key] if deleted else []
 
     async def check_logouts(self) -> None:
-        """An undone logout would be visible for a day."""
+        """An undone logout would be visible for a day, and a node that is only behind gets the delete soon."""
         logged_out = set(self.logged_out)
         await asyncio.sleep(10)  # a late touch needs time to undo a logout
         await self.wait_for_agreement()
-        for client in self.clients:
-            if undone := [entry.key async for entry in client.kv.list("session/") if entry.key in logged_out]:
-                raise RuntimeError(f"{len(undone)} logouts are undone, such as {undone[0]}")
+        for waited in count(0, 5):
+            shown = [
+                one.key for client in self.clients async for one in client.kv.list("session/") if one.key in logged_out
+            ]
+            if not shown:
+                return
+            sys.stdout.write(f"after {waited} s more, the nodes still show {len(shown)} of the ended sessions\n")
+            if waited >= MAX_LAG:
+                raise RuntimeError(f"logouts are undone, such as that of {shown[0]}")
+            await asyncio.sleep(5)
 
     async def fill_and_empty(self, cycle: int) -> int:
         """Return the highest resident memory."""

@@ -19,6 +19,10 @@ version, but holds neither that nor a successor. Such a touch is an *orphan*: it
 tombstone that outranks all touches of that version and nothing else. A version that has merely expired would look the
 same, so expired keys are kept while a member is away, for as long as they have room (cleanup/eviction.py).
 
+A touch that loses to a delete which is still there gets that tombstone too. The node that has touched may never see the
+delete: it can adopt the coverage of a peer that has purged it, and lacks the touch. Only a write that is made after the
+touch is certain to remove it there (I2 in model/tombstones.py).
+
 **Release 0.12.0** drops the root of a record that it stores or relays. That copy ranks at its own clock, and so above
 its successors. So conditional writes get no root while a member runs that release. A node that sees the last such
 member go writes `ROOTS_SINCE_KEY`, and no later root is older than that write. A touch that loses its root still loses
