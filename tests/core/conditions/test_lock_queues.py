@@ -100,6 +100,15 @@ def test_an_error_while_a_group_is_built_confirms_none_of_its_calls(world, monke
     assert list_holds(world.hosts["n1"].store, "job", world.now) == [second.hold]
 
 
+def test_a_waiter_gets_no_lock_that_the_site_has_stopped_deciding(world):
+    acquire(world, "first")
+    waiter, locks = acquire(world, "waiter", wait=3), conditions(world).groups.locks
+    locks.table.is_decided = lambda name: name != "job"
+    locks.load()
+    acquire(world, "other", name="other")
+    assert waiter.hold is None
+
+
 def test_a_release_by_holder_ends_its_wait(world):
     acquire(world, "first")
     waiter = acquire(world, "me", wait=3)
