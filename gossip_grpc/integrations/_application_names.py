@@ -35,8 +35,12 @@ def derive_site_prefix() -> str:
     return build_prefix(urls if isinstance(urls, str) else "", secret)
 
 
-def derive_asgi_prefix(app: Any) -> str:
+def derive_asgi_prefix(app: Any, outer: object = None) -> str:
     """Return a prefix from an application's title and routes, or else from its code.
+
+    Args:
+        app: what the middleware wraps.
+        outer: the application that has added the middleware, which gets only its router.
 
     Raises:
         ConfigError: the application has neither, because it is an object of a framework that is unknown here.
@@ -44,7 +48,7 @@ def derive_asgi_prefix(app: Any) -> str:
     for _ in range(_MAX_MIDDLEWARES):
         app = getattr(app, "__self__", app)  # such as Quart's `asgi_app`
         if hasattr(app, "routes") or hasattr(app, "url_map"):
-            return build_prefix(getattr(app, "title", ""), _list_routes(app))
+            return build_prefix(getattr(app, "title", getattr(outer, "title", "")), _list_routes(app))
         if not callable(inner := getattr(app, "app", None)):
             break
         app = inner

@@ -116,9 +116,9 @@ class RateLimitMiddleware:
         self._key_prefix = key_prefix
         self._counter = http_limits.RequestCounter(self._new_limiter(key_prefix), key_prefix, sliding=self._sliding)
 
-    async def _settle_prefix(self) -> None:
+    async def _settle_prefix(self, scope: _Scope) -> None:
         self._is_prefix_provisional, unused = False, self._counter.limiter
-        if (key_prefix := derive_asgi_prefix(self.app)) != self._key_prefix:
+        if (key_prefix := derive_asgi_prefix(self.app, scope.get("app"))) != self._key_prefix:
             self._open_counter(key_prefix)
             await asyncio.to_thread(unused.close)
 
@@ -138,7 +138,7 @@ class RateLimitMiddleware:
         if client is None:
             return await self.app(scope, receive, send)
         if self._is_prefix_provisional:
-            await self._settle_prefix()
+            await self._settle_prefix(scope)
         request = _summarize_request(scope)
         for rate in self._rates:
             key = rate.build_key("site", client)

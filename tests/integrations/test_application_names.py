@@ -43,7 +43,8 @@ async def test_only_the_workers_of_one_application_share_a_limit(node, kind):
     def start_worker(name):
         options = {"rate": "1/year", "client": client, "timeout": DEADLINE}
         if kind == "titled":
-            return RateLimitMiddleware(FastAPI(title=name.__name__), **options)
+            (app := FastAPI(title=name.__name__)).add_middleware(RateLimitMiddleware, **options)
+            return app
         if kind == "mounted":
             return RateLimitMiddleware(Starlette(routes=[Mount("/", name)]), **options)
         if kind == "late routes":
