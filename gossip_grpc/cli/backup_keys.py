@@ -92,7 +92,7 @@ def open_backup(file: IO[bytes], prefix: str, *, allow_missing_log: bool) -> Ite
     """
 
     def check_complete(path: Path, label: str) -> None:
-        if doubt := check_log(path, label, check_backup(path, "FILE"), allow_missing=allow_missing_log):
+        if doubt := check_log(path, label, check_backup(path, "SOURCE"), allow_missing=allow_missing_log):
             warn(doubt)
         if doubt := describe_held_writes(path, label, prefix):
             warn(doubt)

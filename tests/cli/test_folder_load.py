@@ -10,6 +10,7 @@ from gossip_grpc.cli import folder_keys, folder_load
 from gossip_grpc.client import Client
 from tests.cli.test_bulk import command
 from tests.cli.test_history import read_all
+from tests.cli.test_unsynced_node import without_seeds
 from tests.support.nodes import cluster
 
 OLD = {"app/same": "1", "app/edited": "old", "app/gone": "x", "apple": "fruit"}
@@ -185,3 +186,10 @@ async def test_a_cluster_without_voters_gets_plain_writes(tmp_path):
         await second.kv.put_many(OLD)
         done = await sync(second, fill(tmp_path, FILES))
         assert (done.exit_code, "no voters" in done.stderr, await read_all(second)) == (0, True, NEW)
+
+
+async def test_a_node_that_is_not_in_sync_is_no_basis_for_a_difference(tmp_path):
+    async with without_seeds() as alone:
+        await alone.wait_ready()
+        assert (await sync(alone, fill(tmp_path, FILES), "--dry-run", "--exit-code")).exit_code == 3
+        assert (await sync(alone, tmp_path, "--dry-run", "--exit-code", "--allow-unsynced")).exit_code == 1

@@ -3,8 +3,10 @@
 `tests/docs/test_task_guides.py` exports from a real etcd.
 """
 
+import asyncio
 import json
 import subprocess
+import sys
 import time
 from base64 import b64encode
 from contextlib import ExitStack, suppress
@@ -193,3 +195,13 @@ async def test_an_empty_invalid_or_oversized_export_of_etcd_writes_nothing(node,
 
 async def test_an_export_of_etcd_needs_its_format(node):
     assert "add --format etcd" in (await load(node, GOOD)).stderr
+
+
+@real
+async def test_a_missing_extra_is_named(node):
+    program = "import sys; sys.modules['redis'] = None; from gossip_grpc.cli import main; main()"
+    arguments = "kv", "load", f"redis://{free_ports(1)[0]}", "--address", node.client_address
+    done = await asyncio.to_thread(
+        subprocess.run, [sys.executable, "-c", program, *arguments], capture_output=True, text=True, timeout=DEADLINE
+    )
+    assert (done.returncode, "gossip-grpc[redis]" in done.stderr) == (2, True)
