@@ -111,8 +111,6 @@ async def _collect_samples(runs: int, operations: Sequence[str]) -> dict[tuple[s
         await asyncio.sleep(SETTLE_SECONDS)
         for _ in range(runs * SLICES_PER_RUN):
             for operation, kind in cases:
-                if kind.endswith("Client"):  # reopens the pipeline stream, which the node closes every 10 s
-                    await _run_slice(callers[kind], "get")
                 sample = await _sample(
                     callers[kind], operation, called.get(kind, ()), [] if kind == BASELINE else nodes
                 )

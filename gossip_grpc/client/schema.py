@@ -46,6 +46,13 @@ _PROVABLE_WRITES = frozenset(
     if RULES[kind] != common_pb2.RETRY_READ_ONLY and "session" in method.output_type.fields_by_name
 )
 
+_WAITING_REQUESTS = frozenset(kind for kind in _METHODS if "wait" in kind.DESCRIPTOR.fields_by_name)
+
+
+def is_waiter(request: Message) -> bool:
+    """Whether a call asks the node to wait for a change, as for the release of a lock."""
+    return type(request) in _WAITING_REQUESTS and request.HasField("wait")
+
 
 def is_provable_write(request: Message) -> bool:
     """Whether a wait for copies must cover a call: every write whose response has a session."""

@@ -68,7 +68,6 @@ async def test_a_stored_duration_never_becomes_forever_or_the_default(kind: type
 async def test_a_timeout_holds_on_a_new_and_on_a_connected_client(
     node: Node, kind: type, seconds: float, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(pipeline, "FREQUENT_CALL_COUNT", 3)  # so that the later calls are pipelined
 
     async def read_first(opening: Awaitable[Any]) -> None:
         async with await opening as stream:
@@ -92,7 +91,8 @@ async def test_a_timeout_holds_on_a_new_and_on_a_connected_client(
     ):
         client = Facade(kind(node.client_address, timeout=seconds), is_blocking=kind is Client)
         async with asyncio.timeout(DEADLINE), client as api:
-            for _ in ("new", "connected"):
+            for is_connected in (False, True):
+                monkeypatch.setattr(pipeline, "MIN_CONCURRENT_CALLS", 1 if is_connected else 2)  # 1 pipelines them
                 with suppress(*(DeadlineError, UnavailableError, TimeoutError) if seconds < 1 else ()):
                     await call(api)
                 for _ in range(4):

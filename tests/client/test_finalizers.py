@@ -16,7 +16,7 @@ import os, sys, threading
 from gossip_grpc import Client
 from gossip_grpc.client.transport import pipeline
 
-pipeline.FREQUENT_CALL_COUNT, pipeline.FREQUENT_CALL_PERIOD, pipeline.MAX_STREAM_BYTES = 3, 180, 3_000
+pipeline.MIN_CONCURRENT_CALLS, pipeline.MAX_STREAM_BYTES = 1, 3_000
 client, finalized, calls = Client(sys.argv[1], timeout=180), [], 0
 
 class Garbage:

@@ -11,6 +11,7 @@ from tests.support.processes import DEADLINE
 PROGRAM = """
 import sys
 from gossip_grpc import Client
+from gossip_grpc.client.transport import pipeline
 
 class Application:
     def __init__(self):
@@ -19,8 +20,8 @@ class Application:
         exec(sys.argv[1], {"client": self.client})  # a frozen thread keeps its globals from being finalized
 
     def __del__(self):
-        for _ in range(200):  # 200 calls in a row would usually open a pipeline
-            self.client.kv.get("state")
+        pipeline.MIN_CONCURRENT_CALLS = 1  # as if the call of a frozen thread were in flight
+        self.client.kv.get("state")
         self.client.kv.put("state", "down")
         self.client.close()
 
@@ -46,11 +47,13 @@ threading.Thread(target=read, daemon=True).start()
 has_lock.wait()
 """
 
+PIPELINES = "from gossip_grpc.client.transport import pipeline\npipeline.MIN_CONCURRENT_CALLS = 1\n"
+
 EARLIER_USES = {
     "none": "",
     "closed-registration": "client.register('web', 80, address='127.0.0.1').close()",
     "open-registration": "client.registration = client.register('web', 80, address='127.0.0.1')",
-    "pipeline": "for _ in range(200): client.kv.get('state')",
+    "pipeline": PIPELINES + "for _ in range(20): client.kv.get('state')",
     "locked-channel": FREEZES_WITH_THE_CHANNELS_LOCK,
 }
 
@@ -88,7 +91,7 @@ holder.join()
 
 STREAM_USES = {
     "closed-mirror": "with client, client.kv.mirror(): pass",
-    "pipeline": "for _ in range(200): client.kv.put('key', 'value')\nclient.close()",
+    "pipeline": PIPELINES + "for _ in range(20): client.kv.put('key', 'value')\nclient.close()",
 }
 
 

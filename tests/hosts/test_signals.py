@@ -56,7 +56,7 @@ import os, sys, threading, time
 from gossip_grpc import Client
 from gossip_grpc.client.transport import pipeline
 
-pipeline.FREQUENT_CALL_COUNT, pipeline.FREQUENT_CALL_PERIOD = 1, 600  # so that every call uses a stream
+pipeline.MIN_CONCURRENT_CALLS = 1  # so that every call uses a stream
 client, places = Client(os.environ["NODE"], timeout=600), set()
 
 def interrupt_once(frame, *_):

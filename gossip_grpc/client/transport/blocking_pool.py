@@ -41,8 +41,12 @@ class BlockingPool(ConnectionPool):
 
     def start_call[T](self, method: Callable[..., T], request: Any, **options: Any) -> T:
         """Make a unary call or open a stream. Forks in other threads wait for this."""
-        with forks.guard_call():
+        caller = (current_process(), threading.get_ident())
+        try:
+            forks.begin_call(caller)
             return self.enter_grpc(method, request, **options)
+        finally:
+            forks.end_call(caller)
 
     def enter_grpc[T](self, function: Callable[..., T], *args: Any, **options: Any) -> T:
         """Call into gRPC with `INSIDE_GRPC` set, so that a re-entrant call can detect it."""
@@ -122,7 +126,7 @@ class BlockingPool(ConnectionPool):
         return tls.connect(address, options, credentials)
 
     def _create_pipeline(self, channel: Any) -> Pipeline:
-        return Pipeline(channel, self.connector.session.attach, shares=not self.connector.tracing)
+        return Pipeline(channel, self.connector.session.attach, self.streams, shares=not self.connector.tracing)
 
     def _close_channel(self, channel: grpc.Channel) -> None:
         with forks.guard_call():

@@ -131,7 +131,7 @@ class MetadataChannel:
                 metadata += ((MAX_SILENCE, choose_keepalive(is_key_watch="/gossip.v1.KeyValueService/Watch" in args)),)
 
             def call(*given: Any, **more: Any) -> Any:
-                labels = (*metadata, *self._cluster.metadata)
+                labels = metadata + self._cluster.metadata
                 return plain(*given, metadata=labels, **more) if labels else plain(*given, **more)
 
             return call

@@ -54,13 +54,25 @@ def guard_call() -> Iterator[None]:
     """Wrap a gRPC call, so that it waits for forks in other threads, and they wait for it."""
     caller = (current_process(), get_ident())
     try:
-        _callers.append(caller)  # first, so that either the fork sees the call or the call sees the fork
-        if _forks:
-            _wait_for_forks(caller)
+        begin_call(caller)
         yield
     finally:
-        with suppress(ValueError):  # a signal handler raised during the wait
-            _callers.remove(caller)
+        end_call(caller)
+
+
+def begin_call(caller: tuple[Process, int]) -> None:
+    """Enter `guard_call` without the cost of a generator. Call it inside the `try` block that ends the call."""
+    _callers.append(caller)  # first, so that either the fork sees the call or the call sees the fork
+    if _forks:
+        _wait_for_forks(caller)
+
+
+def end_call(caller: tuple[Process, int]) -> None:
+    """Leave `guard_call`."""
+    try:  # noqa: SIM105  `suppress` costs three calls
+        _callers.remove(caller)
+    except ValueError:  # a signal handler raised during the wait
+        pass
 
 
 def _wait_for_forks(caller: tuple[Process, int]) -> None:

@@ -154,7 +154,7 @@ class LoopPool(ConnectionPool):
         return tls.connect_async(address, options, credentials)
 
     def _create_pipeline(self, channel: Any) -> AsyncPipeline:
-        return AsyncPipeline(channel, self.connector.session.attach, shares=not self.connector.tracing)
+        return AsyncPipeline(channel, self.connector.session.attach, self.streams, shares=not self.connector.tracing)
 
     def _close_channel(self, channel: grpc.aio.Channel) -> None:
         self._schedule(lambda: self._start_task(partial(channel.close, None)))

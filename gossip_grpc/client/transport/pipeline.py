@@ -1,10 +1,12 @@
 """Pipelines unary calls over one stream, as Redis clients pipeline their commands.
 
-A unary RPC costs gRPC several times as much CPU as the node needs for a write. So when a client's calls overlap, or
-follow each other quickly, it opens a stream to the node and sends them there. All queued calls go out in one message,
-and a single caller is never delayed. Nothing is sent until the node has responded on the stream, so an old node or a
-buffering proxy never leaves a call's outcome unknown. Calls wait briefly for that response, and then fall back to unary
-RPCs.
+A unary RPC costs gRPC several times as much CPU as the node needs for a write. So when a client's calls overlap, it
+opens a stream to the node and sends them there. All queued calls go out in one message. Nothing is sent until the node
+has responded on the stream, so an old node or a buffering proxy never leaves a call's outcome unknown. Calls wait
+briefly for that response, and then fall back to unary RPCs.
+
+A lone call is a unary RPC, because a message on a stream passes through more threads. So is a call that waits for a
+lock, which would keep its stream open long after that has been replaced, and so use up its host's quota of streams.
 
 Proxies limit the size and the duration of a request. The client therefore closes a stream before it gets too large, and
 the node asks it to close one before it gets too old. A busy stream is replaced immediately, and its successor takes the
@@ -22,7 +24,7 @@ import sys
 import threading
 import time
 from collections import deque
-from collections.abc import AsyncGenerator, Callable, Iterator
+from collections.abc import AsyncGenerator, Callable, Iterator, Sized
 from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
@@ -36,11 +38,11 @@ from google.protobuf.message import DecodeError, Message
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.client.calls import CancelToken
+from gossip_grpc.client.schema import is_waiter
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.common.platforms.waits import wait_for_item
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
-from gossip_grpc.process.runtime.fork_safety import has_green_threads
 from gossip_grpc.process.runtime.green_threads import create_queue
 
 MAX_PIPELINED_REQUEST_BYTES = 64 << 10
@@ -80,8 +82,14 @@ GRPC_CHANNEL_MODULE = "grpc._channel"
 STREAM_OPEN_WAIT = 1.0
 """Seconds after opening a stream during which calls wait for it, each for at most a quarter of its timeout."""
 
-FREQUENT_CALL_COUNT, FREQUENT_CALL_PERIOD = 50, 1.0
-"""A single caller also gets a stream after this many calls within this many seconds."""
+MIN_CONCURRENT_CALLS = 2
+"""The calls in flight from which they share a stream."""
+
+MAX_LASTING_CALLS = 500
+"""Further waiters are pipelined once a client has this many waiters and streams.
+
+A connection carries 1,000 calls. If waiters took all of them, the release that they wait for could not be sent.
+"""
 
 REOPEN_BACKOFF = Backoff(1.0, 600.0)
 """The backoff before a failed stream is replaced."""
@@ -293,15 +301,23 @@ class StreamPool[S: _PipelineStream]:
 
 
 class _BasePipeline[S: _PipelineStream]:
-    """A channel that moves its unary calls onto a stream when they are concurrent or frequent."""
+    """A channel that moves its unary calls onto a stream while they overlap.
 
-    def __init__(self, channel: Any, prepare: Prepare, stream: Callable[..., S], *, shares: bool) -> None:
+    Args:
+        other_streams: the application's streams, which may share the connection.
+    """
+
+    def __init__(
+        self, channel: Any, prepare: Prepare, other_streams: Sized, stream: Callable[..., S], *, shares: bool
+    ) -> None:
         self._channel = channel
         self._prepare = prepare
+        self._other_streams = other_streams
         self._is_enabled = shares
-        # One item per unary RPC in flight. Unlike an integer, a list is thread-safe without a lock.
-        self._unary_calls: list[None] = []
-        self._recent_calls: deque[float] = deque(maxlen=FREQUENT_CALL_COUNT)  # start times of the last unary calls
+        # One item per call in flight. Unlike an integer, a list is thread-safe without a lock.
+        self._calls: list[None] = []
+        self._waiters: list[None] = []
+        self._last_overlapped = False
         self._streams: StreamPool[S] = StreamPool(partial(stream, channel, prepare))
         self.unary_stream = channel.unary_stream
         self.stream_unary = channel.stream_unary
@@ -311,21 +327,21 @@ class _BasePipeline[S: _PipelineStream]:
         if (stream := self._streams.current) is not None:
             stream.retire()
 
-    def _open_if_concurrent(self, request: Message, timeout: float) -> tuple[S, float] | None:
+    def _route_call(self, request: Message) -> tuple[list[None], bool]:
+        """Return the list that counts a new call while it is in flight, and whether the call may take a stream."""
+        if is_waiter(request) and len(self._waiters) + len(self._other_streams) < MAX_LASTING_CALLS:
+            return self._waiters, False
+        # The first call of a burst overlaps none yet, so it follows the last call of the previous burst.
+        followed, self._last_overlapped = self._last_overlapped, len(self._calls) + 1 >= MIN_CONCURRENT_CALLS
+        is_shared = self._is_enabled and (followed or self._last_overlapped)
+        return self._calls, is_shared and request.ByteSize() <= MAX_PIPELINED_REQUEST_BYTES
+
+    def _open_if_concurrent(self, timeout: float) -> tuple[S, float] | None:
         """Open a stream if another call is in flight. Returns the stream to wait for, and for how many seconds."""
-        if self._streams.current is not None or not (self._is_enabled and self._unary_calls):
+        if self._streams.current is not None or len(self._calls) < MIN_CONCURRENT_CALLS:
             return None
         self._streams.open()
-        return self._streams.pending_stream(timeout) if request.ByteSize() <= MAX_PIPELINED_REQUEST_BYTES else None
-
-    def _open_if_worthwhile(self) -> None:
-        """Record a unary call that is starting, and open a stream if calls are concurrent or frequent."""
-        now, recent = time.monotonic(), self._recent_calls
-        recent.append(now)
-        is_frequent = len(recent) == FREQUENT_CALL_COUNT and now - recent[0] < FREQUENT_CALL_PERIOD
-        # With green threads, a stream's threads may block the whole process, although unary calls work.
-        if self._is_enabled and (len(self._unary_calls) > 1 or (is_frequent and not has_green_threads())):
-            self._streams.open()
+        return self._streams.pending_stream(timeout)
 
     def _on_unsent(self, stream: S, deadline: float) -> float:
         """Release a stream that did not send a call. Returns the seconds left until the call's deadline."""
@@ -342,8 +358,8 @@ class _BasePipeline[S: _PipelineStream]:
 class AsyncPipeline(_BasePipeline["_AsyncStream"]):
     """The pipeline of `AsyncClient`."""
 
-    def __init__(self, channel: grpc.aio.Channel, prepare: Prepare, *, shares: bool = True) -> None:
-        super().__init__(channel, prepare, _AsyncStream, shares=shares)
+    def __init__(self, channel: grpc.aio.Channel, prepare: Prepare, other_streams: Sized, *, shares: bool) -> None:
+        super().__init__(channel, prepare, other_streams, _AsyncStream, shares=shares)
 
     def unary_unary(self, path: str, **coders: Any) -> Callable[..., Any]:
         """Create the callable for a unary method, as the generated stubs expect of a channel."""
@@ -351,27 +367,27 @@ class AsyncPipeline(_BasePipeline["_AsyncStream"]):
         decode = coders["response_deserializer"]
 
         async def call(request: Any, *, timeout: float) -> Any:  # noqa: ASYNC109  gRPC's own parameter
-            if opening := self._open_if_concurrent(request, timeout):
-                deadline = time.monotonic() + timeout
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(opening[1]):
-                        await opening[0].opened.wait()
-                timeout = self._time_left(deadline)
-            while (stream := self._streams.current) is not None and request.ByteSize() <= MAX_PIPELINED_REQUEST_BYTES:
-                deadline = time.monotonic() + timeout
-                try:
-                    return decode(await stream.call(path, request, timeout))
-                except CallNotSent:
-                    timeout = self._on_unsent(stream, deadline)
-                except DecodeError:
-                    raise PipelineRpcError(grpc.StatusCode.INTERNAL, UNDECODABLE_MESSAGE) from None
-            self._unary_calls.append(None)
+            in_flight, is_shared = self._route_call(request)
+            in_flight.append(None)
             try:
-                self._open_if_worthwhile()
+                if is_shared and (opening := self._open_if_concurrent(timeout)):
+                    deadline = time.monotonic() + timeout
+                    with suppress(TimeoutError):
+                        async with asyncio.timeout(opening[1]):
+                            await opening[0].opened.wait()
+                    timeout = self._time_left(deadline)
+                while is_shared and (stream := self._streams.current) is not None:
+                    deadline = time.monotonic() + timeout
+                    try:
+                        return decode(await stream.call(path, request, timeout))
+                    except CallNotSent:
+                        timeout = self._on_unsent(stream, deadline)
+                    except DecodeError:
+                        raise PipelineRpcError(grpc.StatusCode.INTERNAL, UNDECODABLE_MESSAGE) from None
                 self._prepare(request)
                 return await unary_rpc(request, timeout=timeout)
             finally:
-                self._unary_calls.pop()
+                in_flight.pop()
 
         return call
 
@@ -510,8 +526,8 @@ def _fail_unsent(unsent: list[asyncio.Future[bytes]]) -> None:
 class Pipeline(_BasePipeline["_ThreadStream"]):
     """The pipeline of `Client`. It is thread-safe."""
 
-    def __init__(self, channel: grpc.Channel, prepare: Prepare, *, shares: bool = True) -> None:
-        super().__init__(channel, prepare, _ThreadStream, shares=shares)
+    def __init__(self, channel: grpc.Channel, prepare: Prepare, other_streams: Sized, *, shares: bool) -> None:
+        super().__init__(channel, prepare, other_streams, _ThreadStream, shares=shares)
 
     def unary_unary(self, path: str, **coders: Any) -> Callable[..., Any]:
         """Create the callable for a unary method, as the generated stubs expect of a channel."""
@@ -519,28 +535,26 @@ class Pipeline(_BasePipeline["_ThreadStream"]):
         decode = coders["response_deserializer"]
 
         def call(request: Any, *, timeout: float) -> Any:
-            if sys.is_finalizing() or may_hold_grpc_lock():
-                self._prepare(request)
-                return unary_rpc(request, timeout=timeout)
-            if opening := self._open_if_concurrent(request, timeout):
-                deadline = time.monotonic() + timeout
-                opening[0].opened.wait(opening[1])
-                timeout = self._time_left(deadline)
-            while (stream := self._streams.current) is not None and request.ByteSize() <= MAX_PIPELINED_REQUEST_BYTES:
-                deadline = time.monotonic() + timeout
-                try:
-                    return decode(stream.call(path, request, timeout))
-                except CallNotSent:
-                    timeout = self._on_unsent(stream, deadline)
-                except DecodeError:
-                    raise PipelineRpcError(grpc.StatusCode.INTERNAL, UNDECODABLE_MESSAGE) from None
-            self._unary_calls.append(None)
+            in_flight, is_shared = self._route_call(request)
+            is_shared = is_shared and not (sys.is_finalizing() or may_hold_grpc_lock())
+            in_flight.append(None)
             try:
-                self._open_if_worthwhile()
+                if is_shared and (opening := self._open_if_concurrent(timeout)):
+                    deadline = time.monotonic() + timeout
+                    opening[0].opened.wait(opening[1])
+                    timeout = self._time_left(deadline)
+                while is_shared and (stream := self._streams.current) is not None:
+                    deadline = time.monotonic() + timeout
+                    try:
+                        return decode(stream.call(path, request, timeout))
+                    except CallNotSent:
+                        timeout = self._on_unsent(stream, deadline)
+                    except DecodeError:
+                        raise PipelineRpcError(grpc.StatusCode.INTERNAL, UNDECODABLE_MESSAGE) from None
                 self._prepare(request)
                 return unary_rpc(request, timeout=timeout)
             finally:
-                self._unary_calls.pop()
+                in_flight.pop()
 
         return call
 
