@@ -13,7 +13,8 @@ from __future__ import annotations
 import asyncio
 import time
 from collections import Counter, deque
-from collections.abc import Awaitable, Coroutine
+from collections.abc import Awaitable, Coroutine, Iterator
+from contextlib import contextmanager
 from dataclasses import dataclass
 from typing import Any, NamedTuple, Self
 from urllib.parse import unquote
@@ -185,6 +186,18 @@ class ClientTable:
     def has_room(self, lane: Lane) -> bool:
         """Whether a new call of a lane may start now."""
         return lane not in self._waiters and self._is_below_limit(lane)
+
+    def can_start_now(self, client: Client, key: tuple[str, str]) -> bool:
+        """Whether a call is the only one of its lane, has room, and may skip the queue; see `FairQueue.start_now`."""
+        has_room = key not in client.lanes and client.open_bytes + self.open_bytes < MAX_QUEUED_BYTES
+        return has_room and self.queue.can_start_now(client.flow)
+
+    @contextmanager
+    def open_lane(self, client: Client, key: tuple[str, str], request_bytes: int) -> Iterator[Flow]:
+        """Count a call that `can_start_now` has admitted, because it has to wait."""
+        with Call(self, client, key) as call:
+            call.add_bytes(CALL_BYTES + request_bytes)
+            yield client.lanes[key].flow
 
     async def wait_for_room(self, lane: Lane, call: Call, size: int) -> None:
         """Wait until the lane's earlier calls have started and there is room, and then count `size` for the call."""

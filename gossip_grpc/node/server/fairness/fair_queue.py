@@ -14,7 +14,8 @@ from __future__ import annotations
 import asyncio
 import types
 from collections import defaultdict
-from collections.abc import Coroutine, Generator
+from collections.abc import Callable, Coroutine, Generator
+from contextlib import AbstractContextManager, closing
 from heapq import heappop, heappush
 from itertools import count
 from time import perf_counter
@@ -78,10 +79,10 @@ class Flow:
 
     __slots__ = ("backlog", "clock", "estimate", "is_closed", "parent", "seconds", "used", "waiting")
 
-    def __init__(self, parent: Flow | None) -> None:
+    def __init__(self, parent: Flow | None, *, is_closed: bool = False) -> None:
         self.parent = parent or self
         self.seconds = 0.0
-        self.is_closed = False
+        self.is_closed = is_closed
         self.used = 0.0  # its time on the parent's clock, without credit for having been idle
         self.clock = 0.0  # virtual time: the `used` of the child that was served last
         self.backlog: list[tuple[float, int, Any]] = []  # a heap of children, or of a lane's futures
@@ -119,16 +120,17 @@ class FairQueue:
         return self._clock() - self._step_begun >= self._slice
 
     @types.coroutine
-    def run[T](self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Generator[Any, None, T]:
+    def run[T](
+        self, lane: Flow, work: Coroutine[Any, Any, T], *, is_stream: bool = False, error: BaseException | None = None
+    ) -> Generator[Any, None, T]:
         """Await `work`, with each of its steps in a turn of `lane`. A cancellation does not wait for a turn.
 
         A call keeps its place in the lane, so that old calls finish before their deadlines. A stream goes to the back
-        after each step, because it could otherwise starve the later ones.
+        after each step, because it could otherwise starve the later ones. `error` is raised in work that has begun.
         """
         client, number, loop = lane.parent, next(self._numbers), self._loop
         spent = MAX_DIRECT_WORK if is_stream else 0.0  # a stream's share of its idle time is taken off
         total, idle_since = 0.0, loop.time()
-        error: BaseException | None = None
         while True:
             if is_stream:
                 spent = max(min(spent, SLICE) - (loop.time() - idle_since) * LIGHT_SHARE, 0.0)
@@ -160,6 +162,32 @@ class FairQueue:
             except BaseException as interruption:  # noqa: BLE001  `work` raises it
                 error = interruption
             awaited = None  # a future keeps its result, which may be a large request
+
+    def can_start_now(self, client: Flow) -> bool:
+        """Whether `start_now` may follow. Such steps leave half of the direct time to those of `run`."""
+        return self._spent_directly < SLICE and self._admit_directly(client)
+
+    @types.coroutine
+    def start_now[T](
+        self, closed_lane: Flow, work: Coroutine[Any, Any, T], open_lane: Callable[[], AbstractContextManager[Flow]]
+    ) -> Generator[Any, None, T]:
+        """Like `run`, for work that mostly ends in its first step. Only a further step needs an open lane."""
+        self._step_begun = self._clock()
+        self._select_slice(closed_lane, is_stream=False)
+        try:
+            awaited = work.send(None)
+        except StopIteration as end:
+            return end.value  # type: ignore[no-any-return]
+        finally:
+            self._charge_step(closed_lane, was_queued=False)
+        with open_lane() as lane, closing(work):
+            try:
+                yield awaited
+            except GeneratorExit:
+                raise
+            except BaseException as interruption:  # noqa: BLE001  `work` raises it
+                return (yield from self.run(lane, work, error=interruption))
+            return (yield from self.run(lane, work))
 
     def _admit_directly(self, client: Flow) -> bool:
         """Let a step skip the queue if there is time for it, and its client is not ahead of the others."""

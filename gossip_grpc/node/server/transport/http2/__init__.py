@@ -11,7 +11,7 @@ behaviour is the specification. From the socket upwards:
 | `session` | HTTP/2, through the binding `ngh2`, which no other module imports |
 | `lifetime` | when a connection is pinged, drained or closed |
 | `headers`, `stream` | gRPC: metadata, deadlines, messages and statuses |
-| `routes`, `dispatch` | pass each call to a batch or to its handler |
+| `routes`, `dispatch` | serve a lone read, and pass each other call to a batch or to its handler |
 
 The engines treat a misbehaving client differently:
 

@@ -3,6 +3,8 @@
 A client's small unary calls of one method form a batch (batches.py), even across its connections, and all batches share
 their waits for the disk. A call takes the ordinary handler if its request must be read under admission control: if it
 is a stream, is incomplete or compressed, or if its client has no room in the queue.
+
+A read needs neither a commit nor an order, so it is served at once if its lane is empty and the fair queue has time.
 """
 
 from __future__ import annotations
@@ -18,8 +20,9 @@ import grpc
 import grpc.aio
 
 from gossip_grpc.errors import ProtocolError
-from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES
+from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
+from gossip_grpc.node.server.fairness.fair_queue import Flow
 from gossip_grpc.node.server.fairness.slow_readers import UnreadCalls
 from gossip_grpc.node.server.transport.batches import Batch, CommitWaits
 from gossip_grpc.node.server.transport.deadlines import Deadlines
@@ -44,6 +47,8 @@ REQUEST_WAIT = 0.01
 
 Some clients write the headers and the request separately.
 """
+
+type _Serve = Callable[[None, Stream], Awaitable[bytes | None]]
 
 
 class Dispatcher:
@@ -75,7 +80,7 @@ class Dispatcher:
         route.serve = handler.stream_unary or handler.stream_stream
         if isinstance(table, Handlers):
             method = table.methods.find(head.method)
-            route.has_one_request = not method.client_streaming
+            route.has_one_request, route.is_read = not method.client_streaming, method.is_read
             route.unary_handlers = table if method.is_unary else None
         return route
 
@@ -90,6 +95,9 @@ class Dispatcher:
             self._start_handler(stream)
         elif now < route.admitted_until or self._admit_route(stream, handlers, clients, now):
             own, shared = route.keys
+            if route.is_read and clients.can_start_now(own.client, (own.peer, own.method)):
+                self._start_handler(stream, _serve_lone_read, is_eager=True)
+                return
             if (batch := self._batches.get(own)) is None:
                 batch, streams = self._batches.get(shared), stream.session.streams
                 if batch is None or max(len(streams), len(batch.owner_streams)) > MAX_CALLS_TO_SHARE:
@@ -104,18 +112,47 @@ class Dispatcher:
         except ProtocolError as error:
             self._start_handler(stream, partial(_reject_call, clients, describe_failure(error)))
             return False
-        common = handlers, clients, clients.find_client(stream), handlers.identify_client(stream), stream.method
+        client = clients.find_client(stream)
+        common = handlers, clients, client, handlers.identify_client(stream), stream.method
         stream.route.keys = BatchKey(*common, stream.peer()), BatchKey(*common, "")
+        stream.route.closed_lane = Flow(client.flow, is_closed=True)
         stream.route.admitted_until = now + ADMISSION_TTL
         return True
 
-    def _start_handler(self, stream: Stream, serve: Callable[[None, Stream], Awaitable[None]] | None = None) -> None:
+    def _start_handler(self, stream: Stream, serve: _Serve | None = None, *, is_eager: bool = False) -> None:
         if not (stream.is_started or stream.is_over):
             stream.is_started = True
+            work = _run_handler(serve or stream.route.serve, stream)
             # unsupervised: it turns every failure into a status
-            stream.task = task = asyncio.create_task(_run_handler(serve or stream.route.serve, stream))
-            self.tasks.add(task)
-            task.add_done_callback(self.tasks.discard)
+            if not (task := stream.session.loop.create_task(work, eager_start=is_eager)).done():
+                stream.task = task
+                self.tasks.add(task)
+                task.add_done_callback(self.tasks.discard)
+
+
+async def _serve_lone_read(_: None, stream: Stream) -> bytes | None:
+    route = stream.route
+    handlers, clients, client, _owner, method, peer = route.keys[0]
+    request, stream.buffer = bytes(stream.buffer[PREFIX_BYTES:]), b""
+    client.calls += 1
+    stream.reservation = reservation = Reservation(clients.responses, client, stream, method)
+    work = handlers.methods.build_response(method, request, reservation)
+    try:
+        response = await clients.queue.start_now(
+            route.closed_lane, work, partial(clients.open_lane, client, (peer, method), len(request))
+        )
+    except ProtocolError as error:
+        _fail_call(stream, error)
+        error.__traceback__ = error.__cause__ = None  # only a garbage collection would free the request
+        return None
+    if len(response) > FREE_RESPONSE_BYTES:
+        reservation.start_write(response)
+    return response
+
+
+def _fail_call(stream: Stream, error: ProtocolError) -> None:
+    stream.route.admitted_until = -inf  # its token may have been revoked
+    stream.fail(*describe_failure(error))
 
 
 async def _reject_call(
@@ -126,7 +163,7 @@ async def _reject_call(
     stream.fail(*failure)
 
 
-async def _run_handler(serve: Callable[[None, Stream], Awaitable[bytes | None]], stream: Stream) -> None:
+async def _run_handler(serve: _Serve, stream: Stream) -> None:
     try:
         stream.finish(await serve(None, stream))
     except grpc.aio.AbortError, asyncio.CancelledError:
@@ -179,9 +216,8 @@ class _ClientBatch(Batch[Stream]):
         call.finish(response)
 
     def fail_call(self, call: Stream, error: ProtocolError) -> None:
-        call.route.admitted_until = -inf  # its token may have been revoked
         self._remove_call(call)
-        call.fail(*describe_failure(error))
+        _fail_call(call, error)
 
     def expire_call(self, call: Stream) -> None:
         call.session.expire_call(call)

@@ -7,6 +7,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from gossip_grpc.node.server.fairness.clients import Client, ClientTable
+from gossip_grpc.node.server.fairness.fair_queue import Flow
 from gossip_grpc.node.server.transport.handlers import Handlers
 from gossip_grpc.node.server.transport.http2.headers import RequestHead
 
@@ -29,12 +30,14 @@ class Route:
         serve: the handler.
         unary_handlers: the table that has the method, if the calls can be batched.
         keys: the key of the connection's own batch, and the same without the peer. Valid until `admitted_until`.
+        closed_lane: stands for the lane of lone reads, which open none. Valid for as long.
     """
 
     serve: Callable[[None, Any], Awaitable[bytes | None]]
-    has_one_request = False
+    has_one_request = is_read = False
     unary_handlers: Handlers | None = None
     keys: tuple[BatchKey, BatchKey]
+    closed_lane: Flow
     admitted_until = -inf
 
     def __init__(self, head: RequestHead) -> None:

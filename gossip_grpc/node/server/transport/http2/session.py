@@ -113,7 +113,8 @@ class Session:
         self._unstarted: dict[Stream, None] = {}
         self._writers: dict[int, asyncio.Future[None]] = {}
         self._still_sending: set[Stream] = set()  # calls that have their status, but whose client has not half-closed
-        self._was_pinged = False
+        self._untimed: list[Stream] = []  # new calls with a deadline. Most reads end before they need its timer
+        self._was_pinged = self._is_starting_calls = self._has_new_response = False
         self._last_stream_id = 0  # of the newest call that may run
         self._caught_up_at = self.loop.time() - CATCH_UP_TIMEOUT  # it may have waited in the kernel's queue
         self._catch_up_ping = b""  # while new calls are held back
@@ -144,7 +145,10 @@ class Session:
             if self._dispatcher.stalls.find_last_end(now) > self._caught_up_at:
                 self._start_catch_up(now)
             elif not self._catch_up_ping:
-                self._start_calls(now)
+                self._start_calls_and_respond(now)
+        while self._untimed:
+            if (stream := self._untimed.pop()).id in self.streams:
+                self._deadlines.add(stream, stream.deadline)
         if not self.is_over and h2.local_window_size < MIN_CONNECTION_WINDOW:
             self.drain()
         if self.is_over:
@@ -155,11 +159,19 @@ class Session:
             else:
                 self._connection.flush_soon()
 
+    def _start_calls_and_respond(self, now: float) -> None:
+        """The responses of lone reads leave without waiting for the next iteration of the loop."""
+        self._is_starting_calls, self._has_new_response = True, False
+        self._start_calls(now)
+        self._is_starting_calls = False
+        if self._has_new_response:
+            self._connection.flush()
+
     def _start_calls(self, now: float) -> None:
-        for stream in self._unstarted:
+        streams, self._unstarted = self._unstarted, {}
+        for stream in streams:
             if not stream.is_over:
                 self._dispatcher.start_call(stream, now)
-        self._unstarted.clear()
 
     def _start_catch_up(self, now: float) -> None:
         """Hold new calls back after a stall. The response to a ping follows the client's cancellations so far."""
@@ -238,7 +250,7 @@ class Session:
         if not timeout:
             self.expire_call(stream)
         elif timeout < inf:
-            self._deadlines.add(stream, stream.deadline)
+            self._untimed.append(stream)
 
     def _open_failed_stream(self, event: ngh2.RequestReceived) -> Stream:
         stream = self.streams[event.stream_id] = Stream(self, event.stream_id, _NO_ROUTE, inf, event.end_stream)
@@ -291,8 +303,9 @@ class Session:
             self._unread.add(stream)
             if not stream.is_half_closed:
                 self._still_sending.add(stream)
-        self._lifetime.has_responded = True
-        self._connection.flush_soon()
+        self._lifetime.has_responded = self._has_new_response = True
+        if not self._is_starting_calls:
+            self._connection.flush_soon()
 
     async def wait_sent(self, stream: Stream) -> None:
         """Wait until flow control has let all responses of a call pass."""
