@@ -1,12 +1,16 @@
 """An instance that is registered with a hold is listed only while that hold lasts."""
 
 import contextlib
+from unittest.mock import Mock
 
 import grpc
 import pytest
 
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.client.operations import discovery
+from gossip_grpc.client.streaming.balancing.balancer import Balancer
+from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
+from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
 from gossip_grpc.client.streaming.registrations import AsyncRegistration
 from gossip_grpc.errors import GossipError, InvalidArgumentError
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc, lock_pb2, lock_pb2_grpc
@@ -157,6 +161,17 @@ async def test_a_hold_that_was_never_acquired_is_rejected():
             register(a, 1, a.lock("primary"))
         with pytest.raises(InvalidArgumentError, match=r"registration\.hold\.name"):
             await register(a, 1, lock_pb2.Hold(token=5)).start()
+
+
+@pytest.mark.parametrize(("hold", "kept"), [(None, 1), ({"name": "primary", "token": 5}, 0)])
+def test_a_channel_keeps_no_connection_to_a_former_primary(hold, kept):
+    primary = discovery_pb2.Instance(service="db", address="192.0.2.7", port=1, health=instances.HEALTHY, hold=hold)
+    doubted = discovery_pb2.Instance(service="db", address="192.0.2.7", port=1, cause_code=instances.UNVERIFIED)
+    balancer = Balancer("db", ServiceConfig((), has_tls=False), lambda address, _: Subchannel(address, Mock()), bool)
+    read = discovery.watch_service("db").read
+    for response in {"instances": [primary]}, {"removed": [doubted], "is_delta": True}:
+        balancer.update(read(discovery_pb2.DiscoveryServiceWatchResponse(**response)))
+    assert len(balancer.list_subchannels()) == kept
 
 
 def test_a_watch_that_reconnects_to_restarted_nodes_keeps_no_former_primary():

@@ -21,6 +21,7 @@ from grpc import ChannelConnectivity
 
 from gossip_grpc.client.operations.instance_lists import (
     current_list,
+    is_under_hold,
     seconds_until_expiry,
     vanished_instances,
     withdrawn_instances,
@@ -72,6 +73,7 @@ class Balancer[S: Subchannel]:
         self._standby: dict[S, float] = {}  # with the monotonic time of expiry; replaced, but never modified
         self._unlisted: list[S] = []  # neither withdrawn nor on standby, and kept only while nothing is listed
         self._vanished: set[str] = set()  # still listed, because the node that reported them is out of sync
+        self._under_hold: set[str] = set()  # these may have a successor once a list lacks them, whatever the cause
         self._opened: WeakSet[S] = WeakSet()
         self._without_retries: WeakValueDictionary[str, S] = WeakValueDictionary()
         self._empty: S | None = None
@@ -82,6 +84,7 @@ class Balancer[S: Subchannel]:
         with self.lock.get():
             self._expire()
             self._replace(instances)
+            self._under_hold = {str(one) for one in instances if is_under_hold(instances, one)}
 
     def _expire(self) -> None:
         if self.seconds_until_expiry() > 0:
@@ -92,7 +95,7 @@ class Balancer[S: Subchannel]:
     def _replace(self, instances: InstanceList) -> None:
         if self.is_closed:
             return
-        withdrawn = set(map(str, withdrawn_instances(instances)))
+        withdrawn = set(map(str, withdrawn_instances(instances))) | self._under_hold.difference(map(str, instances))
         vanished = self._vanished.union(map(str, vanished_instances(instances)))
         if not instances and instances.sync is not None and instances.sync.status is not SyncStatus.IN_SYNC:
             # A node that is out of sync may have lost sight of instances that this process still reaches.
