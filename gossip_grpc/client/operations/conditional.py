@@ -10,7 +10,7 @@ from typing import Protocol
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import ClientCall, unary_call
-from gossip_grpc.client.operations.fields import read_dot, read_seconds, read_session, read_value
+from gossip_grpc.client.operations.fields import check_entry_flags, read_dot, read_seconds, read_session, read_value
 from gossip_grpc.client.operations.kv import read_entry
 from gossip_grpc.client.results import Applied, Dot, Entry, Item, Json, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
@@ -139,7 +139,8 @@ def replace_entry(
     def read(response: kv_pb2.KeyValueServiceApplyResponse) -> tuple[bool, Entry | None]:
         if response.HasField("conflict"):
             return False, read_entry(response.conflict.entry) if response.conflict.HasField("entry") else None
-        return True, Entry(item.key, item.value, read_dot(response.dots[item.key]), response.session.clock, expires_at)
+        dot = read_dot(response.dots[item.key])
+        return True, Entry(item.key, item.value, dot, response.session.clock, expires_at, flags=put.flags)
 
     request = kv_pb2.KeyValueServiceApplyRequest(
         conditions=[_encode_condition(item.key, expected)],
@@ -177,7 +178,8 @@ def _encode_put(item: object) -> kv_pb2.ApplyPut:
         raise checked.invalid_argument("put", "cannot have node-bound values, because another node may write them")
     key = checked.check_text("put", item[0])
     ttl = checked.encode_expiry("ttl", item.ttl) if isinstance(item, Item) else None
-    return kv_pb2.ApplyPut(key=key, value=checked.encode_content(f"put[{key!r}]", item[1]), ttl=ttl)
+    flags = check_entry_flags("flags", item.flags) if isinstance(item, Item) else 0
+    return kv_pb2.ApplyPut(key=key, value=checked.encode_content(f"put[{key!r}]", item[1]), ttl=ttl, flags=flags)
 
 
 def _read_applied(response: kv_pb2.KeyValueServiceApplyResponse) -> Applied:

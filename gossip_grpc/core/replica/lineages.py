@@ -33,7 +33,7 @@ from __future__ import annotations
 
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import FINAL_RENEWAL, Kind, Lineage, Record
+from gossip_grpc.core.model.records import FINAL_RENEWAL, Kind, Lineage, Origin, Record
 from gossip_grpc.core.replica.store import Store
 
 MAX_ROOT_AGE = 3_600 * TICKS_PER_SECOND
@@ -45,8 +45,8 @@ ROOTS_SINCE_KEY = f"{RESERVED_PREFIX}roots/since"
 
 def derive_touch(parent: Record, expires_at: int) -> Lineage:
     """Return the lineage of a touch that extends a record until a time, in Unix milliseconds."""
-    root_clock, root_origin, version, _ = parent.lineage or Lineage(parent.clock, parent.origin)
-    return Lineage(root_clock, root_origin, version or parent.dot, expires_at)
+    root_clock, root_origin, version, _, flags = parent.lineage or Lineage(parent.clock, parent.origin)
+    return Lineage(root_clock, root_origin, version or parent.dot, expires_at, flags)
 
 
 def derive_conditional(store: Store, key: str, clock: int, now: float) -> Lineage | None:
@@ -56,9 +56,14 @@ def derive_conditional(store: Store, key: str, clock: int, now: float) -> Lineag
         return None
     if (lease := parent.lease) is not None and lease.node_bound:
         return None  # its node writes it again after a restart, with a timestamp above its root
-    root_clock, root_origin, _, _ = parent.lineage or Lineage(parent.clock, parent.origin)
+    root_clock, root_origin, *_ = parent.lineage or Lineage(parent.clock, parent.origin)
     since = store.get(Kind.REGISTER, ROOTS_SINCE_KEY)
     return Lineage(max(root_clock, clock - MAX_ROOT_AGE, 0 if since is None else since.clock + 1), root_origin)
+
+
+def add_flags(lineage: Lineage | None, clock: int, origin: Origin, flags: int) -> Lineage | None:
+    """Return the lineage of a write with flags. A fresh write becomes its own root, which leaves its rank as it is."""
+    return (lineage or Lineage(clock, origin))._replace(flags=flags) if flags else lineage
 
 
 def end_orphans(store: Store, now: float) -> list[Record]:

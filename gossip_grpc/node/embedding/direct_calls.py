@@ -37,9 +37,11 @@ def _convert_origin(origin: records.Origin) -> Origin:
 def _get_entry(servicers: Servicers, request: kv_pb2.KeyValueServiceGetRequest, now: float) -> Entry:
     record = servicers.kv.read_record(request.key, now)
     content, dot = record.content, Dot(_convert_origin(record.origin), record.sequence)
+    flags = 0 if record.lineage is None else record.lineage.flags
     if type(content) is not records.Lease:
-        return Entry(record.slot, content, dot, record.clock)
-    return Entry(record.slot, content.value, dot, record.clock, content.expires_at / 1000 or None, content.node_bound)
+        return Entry(record.slot, content, dot, record.clock, None, False, flags)
+    value, expires_at, node_bound, _ = content
+    return Entry(record.slot, value, dot, record.clock, expires_at / 1000 or None, node_bound, flags)
 
 
 def _get_counter(servicers: Servicers, request: counter_pb2.CounterServiceGetRequest, _now: float) -> int:

@@ -10,7 +10,7 @@ from gossip_grpc.core.model.limits import MAX_WIRE_KEY_BYTES
 from gossip_grpc.core.model.records import Kind, Record, value_of
 from gossip_grpc.core.model.sorted_keys import SortedKeys
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.node.server.page_tokens import ListedData
+from gossip_grpc.node.server.page_tokens import ListedData, PageStart
 from gossip_grpc.node.server.running_node import PAGE_BYTES, RunningNode, fill_page
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.views import LAST_RESERVED
@@ -31,13 +31,9 @@ async def read_entry_page(node: RunningNode, cache: EncodedKeyCache, request: _R
 
     Records are immutable, so collecting them in one step is enough. Encoding takes far longer, and yields in between.
     """
-    node.limits.check_prefix(request.separator, "separator")
-    has_options = bool(request.separator or request.keys_only or request.reverse)
-    listing = f"browse {request.separator!r} {request.keys_only} {request.reverse}" if has_options else "kv"
-    start, last, limit = await node.admit_page_request(listing, request)
-    if has_options or request.only_hidden:
+    start, last, limit = await _admit_request(node, request)
+    if _has_options(request) or request.only_hidden:
         page, following = await _encode_page(_collect_items(node, request, parts, last, limit), limit, request)
-        page.options_applied = has_options
     elif not (records := _collect_records(node, parts, last or LAST_RESERVED, limit)):
         return _Page()
     else:
@@ -48,10 +44,46 @@ async def read_entry_page(node: RunningNode, cache: EncodedKeyCache, request: _R
         if following is not None:
             page = _Page()  # the token is this listing's own
             page.CopyFrom(encoded[0])
-    if following is not None:
-        page.next_page_token = node.page_tokens.issue_token(
-            start, page.entries[-1].key.encode(), ListedData((Kind.REGISTER,), request.prefix)
-        )
+    return page if following is None else _add_token(node, request, start, page)
+
+
+class ConfirmedPage:
+    """A page that the deciding member collects at the instant of a linearizable read, and encodes afterwards."""
+
+    def __init__(self, node: RunningNode, request: _Request, parts: Sequence[str]) -> None:
+        self._node = node
+        self._request = request
+        self._parts = parts
+        self._items: list[_Item] = []
+
+    async def admit(self) -> None:
+        """Validate the request. Call this first."""
+        self._start, self._last, self._limit = await _admit_request(self._node, self._request)
+
+    def collect(self) -> None:
+        """Read the store, in place of any earlier attempt."""
+        self._items = _collect_items(self._node, self._request, self._parts, self._last, self._limit)
+
+    async def encode(self) -> _Page:
+        """Return the page that was collected last."""
+        page, following = await _encode_page(self._items, self._limit, self._request)
+        page.is_linearizable = True
+        return page if following is None else _add_token(self._node, self._request, self._start, page)
+
+
+def _has_options(request: _Request) -> bool:
+    return bool(request.separator or request.keys_only or request.reverse)
+
+
+async def _admit_request(node: RunningNode, request: _Request) -> tuple[PageStart, str | None, int]:
+    node.limits.check_prefix(request.separator, "separator")
+    listing = f"browse {request.separator!r} {request.keys_only} {request.reverse}" if _has_options(request) else "kv"
+    return await node.admit_page_request(listing, request)
+
+
+def _add_token(node: RunningNode, request: _Request, start: PageStart, page: _Page) -> _Page:
+    listed = ListedData((Kind.REGISTER,), request.prefix)
+    page.next_page_token = node.page_tokens.issue_token(start, page.entries[-1].key.encode(), listed)
     return page
 
 
@@ -144,4 +176,6 @@ async def _encode_page(items: list[_Item], limit: int, request: _Request) -> tup
 
     encoded = encode_entries()
     fitting, following = await fill_page(lambda _: encoded, None, limit, len)
-    return _Page.FromString(b"".join([data for _, data in fitting])), following
+    page = _Page.FromString(b"".join([data for _, data in fitting]))
+    page.options_applied = _has_options(request)
+    return page, following

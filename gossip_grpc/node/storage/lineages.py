@@ -16,10 +16,12 @@ from gossip_grpc.core.model.records import Dot, Lineage, Origin
 
 def encode_lineage(lineage: Lineage) -> str:
     """Return the words of a lineage, followed by their checksum. No node ID contains a space."""
-    clock, (node_id, generation), version, renewal = lineage
+    clock, (node_id, generation), version, renewal, flags = lineage
     text = f"{clock} {node_id} {generation}"
     if version is not None:
         text = f"{text} {version.origin.node_id} {version.origin.generation} {version.sequence} {renewal}"
+    if flags:
+        text = f"{text} {flags}"
     return f"{text} {xxh32_hexdigest(text.encode())}"
 
 
@@ -30,7 +32,10 @@ def decode_lineage(stored: object) -> Lineage:
         raise ValueError("the checksum of a record's lineage does not match")
     clock, node_id, generation, *touch = text.split()
     root = int(clock), _read_origin(node_id, generation)
-    return Lineage(*root, Dot(_read_origin(*touch[:2]), int(touch[2])), int(touch[3])) if touch else Lineage(*root)
+    flags = int(touch.pop()) if len(touch) % 2 else 0
+    if not touch:
+        return Lineage(*root, flags=flags)
+    return Lineage(*root, Dot(_read_origin(*touch[:2]), int(touch[2])), int(touch[3]), flags)
 
 
 @lru_cache(1024)

@@ -252,6 +252,11 @@ def use_new_fields(node):
     """The last release leaves these calls out, so nothing else may read their writes."""
     put = {"key": "new/expiry", "value": text(""), "ttl": DAY, "expire_time": format_time(12)}
     node.call("KeyValueService.Apply", "with an exact expiry", puts=[put])
+    flagged = {"key": "new/flags", "value": text(""), "flags": 7}
+    node.call("KeyValueService.Put", "with flags", **flagged)
+    node.call("KeyValueService.PutMany", "with flags", entries=[flagged])
+    node.call("KeyValueService.Apply", "with flags", puts=[flagged])
+    node.call("KeyValueService.List", "linearizable", prefix="new/flags", linearizable=True)
     registration = {"service": "new", "address": "127.0.0.1", "port": 9005, "holder": "unique"}
     node.call("DiscoveryService.Hold", "with a unique holder", 1, registration=registration, is_holder_unique=True)
     node.call("KeyValueService.List", "one level", separator="/", keys_only=True, reverse=True)

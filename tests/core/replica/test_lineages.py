@@ -5,10 +5,11 @@ import random
 import pytest
 
 from gossip_grpc.core.cleanup.eviction import CATCH_UP_PERIOD
-from gossip_grpc.core.model.records import Kind, Record, make_record, value_of
+from gossip_grpc.core.model.records import Kind, Record, flags_of, make_record, value_of
 from gossip_grpc.core.replica import lineages
 from gossip_grpc.core.replica.lineages import MAX_ROOT_AGE, ROOTS_SINCE_KEY, derive_conditional, mark_upgrade
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError
 from tests.core.conditions.scenarios import DECLARED, DISKS, act, play
 from tests.core.test_short_lived import held, run_until, start, sync
@@ -51,6 +52,15 @@ def test_a_derived_write_loses_to_a_plain_write_that_it_has_not_seen(plain, deri
     for number in range(1, 6):
         _ = other.writes.touch("k", 60_000 + number, 0.0) if derived == "touch" else update(other.store, str(number))
     assert agree(one, other) == plain
+
+
+def test_flags_leave_the_rank_of_a_write_as_it_is_and_a_touch_keeps_them():
+    one, other = two_engines()
+    flagged, plain = one.writes.put_many([PutEntry("k", "flagged", 60_000, flags=7), PutEntry("other", "v")], 0.0)
+    assert (flags_of(flagged), flags_of(plain), flags_of(one.writes.touch("k", 90_000, 0.0))) == (7, 0, 7)
+    assert agree(one, other) == "flagged"
+    other.writes.put("k", "later", 1.0)
+    assert (agree(one, other), flags_of(one.store.registers.get("k"))) == ("later", 0)
 
 
 def test_a_touch_undoes_no_conditional_write_and_the_longest_touch_wins():

@@ -123,7 +123,9 @@ type Entry struct {
 	// Whether the value is bound to the node that wrote it: visible only while that node is a live member.
 	NodeBound bool `protobuf:"varint,6,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
 	// In a List with `separator`: whether `key` is a folder. A folder has no other fields.
-	IsFolder      bool `protobuf:"varint,7,opt,name=is_folder,json=isFolder,proto3" json:"is_folder,omitempty"`
+	IsFolder bool `protobuf:"varint,7,opt,name=is_folder,json=isFolder,proto3" json:"is_folder,omitempty"`
+	// The number that was written with the value, as in Consul. It has no meaning for the node. Touch keeps it.
+	Flags         uint64 `protobuf:"varint,8,opt,name=flags,proto3" json:"flags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -205,6 +207,13 @@ func (x *Entry) GetIsFolder() bool {
 		return x.IsFolder
 	}
 	return false
+}
+
+func (x *Entry) GetFlags() uint64 {
+	if x != nil {
+		return x.Flags
+	}
+	return 0
 }
 
 // Request of Get.
@@ -474,7 +483,9 @@ type KeyValueServicePutRequest struct {
 	Ttl *durationpb.Duration `protobuf:"bytes,5,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Whether the value is bound to this node. It is hidden everywhere while the node is DEAD or LEFT, and is deleted
 	// when the node is reaped or starts without its previous state. Default: false.
-	NodeBound     bool `protobuf:"varint,6,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
+	NodeBound bool `protobuf:"varint,6,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
+	// The entry's `flags`. Any number but 0 fails with INCOMPATIBLE_PROTOCOL while a member runs 0.12.0. Default: 0.
+	Flags         uint64 `protobuf:"varint,7,opt,name=flags,proto3" json:"flags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -549,6 +560,13 @@ func (x *KeyValueServicePutRequest) GetNodeBound() bool {
 		return x.NodeBound
 	}
 	return false
+}
+
+func (x *KeyValueServicePutRequest) GetFlags() uint64 {
+	if x != nil {
+		return x.Flags
+	}
+	return 0
 }
 
 // Response of Put.
@@ -914,7 +932,10 @@ type KeyValueServiceListRequest struct {
 	// Whether entries have only `key` and `is_folder`. Default: false.
 	KeysOnly bool `protobuf:"varint,7,opt,name=keys_only,json=keysOnly,proto3" json:"keys_only,omitempty"`
 	// Whether to list in descending order. Default: false.
-	Reverse       bool `protobuf:"varint,8,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	Reverse bool `protobuf:"varint,8,opt,name=reverse,proto3" json:"reverse,omitempty"`
+	// Whether the site's voters confirm each page, as in Get. The site must decide all keys with the prefix. A key with a
+	// TTL is left out from its `expire_time` on. Fails with INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+	Linearizable  bool `protobuf:"varint,9,opt,name=linearizable,proto3" json:"linearizable,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1005,6 +1026,13 @@ func (x *KeyValueServiceListRequest) GetReverse() bool {
 	return false
 }
 
+func (x *KeyValueServiceListRequest) GetLinearizable() bool {
+	if x != nil {
+		return x.Linearizable
+	}
+	return false
+}
+
 // Response of List.
 type KeyValueServiceListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1014,6 +1042,8 @@ type KeyValueServiceListResponse struct {
 	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
 	// True if the request has `separator`, `keys_only` or `reverse`.
 	OptionsApplied bool `protobuf:"varint,3,opt,name=options_applied,json=optionsApplied,proto3" json:"options_applied,omitempty"`
+	// Confirms `linearizable`, which a node of the last release ignores.
+	IsLinearizable bool `protobuf:"varint,4,opt,name=is_linearizable,json=isLinearizable,proto3" json:"is_linearizable,omitempty"`
 	unknownFields  protoimpl.UnknownFields
 	sizeCache      protoimpl.SizeCache
 }
@@ -1069,6 +1099,13 @@ func (x *KeyValueServiceListResponse) GetOptionsApplied() bool {
 	return false
 }
 
+func (x *KeyValueServiceListResponse) GetIsLinearizable() bool {
+	if x != nil {
+		return x.IsLinearizable
+	}
+	return false
+}
+
 // One entry of PutMany.
 type PutManyEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1079,7 +1116,9 @@ type PutManyEntry struct {
 	// The TTL, as in Put. Absent: no expiry.
 	Ttl *durationpb.Duration `protobuf:"bytes,3,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// Whether the value is bound to this node, as in Put. Default: false.
-	NodeBound     bool `protobuf:"varint,4,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
+	NodeBound bool `protobuf:"varint,4,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
+	// As in Put.
+	Flags         uint64 `protobuf:"varint,5,opt,name=flags,proto3" json:"flags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1140,6 +1179,13 @@ func (x *PutManyEntry) GetNodeBound() bool {
 		return x.NodeBound
 	}
 	return false
+}
+
+func (x *PutManyEntry) GetFlags() uint64 {
+	if x != nil {
+		return x.Flags
+	}
+	return 0
 }
 
 // Request of PutMany: one batch.
@@ -1573,7 +1619,9 @@ type ApplyPut struct {
 	KeepExpiry bool `protobuf:"varint,4,opt,name=keep_expiry,json=keepExpiry,proto3" json:"keep_expiry,omitempty"`
 	// The exact time at which the value expires, such as the `expire_time` of a version in the history. It needs `ttl`. A
 	// value whose time has passed expires at once.
-	ExpireTime    *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
+	ExpireTime *timestamppb.Timestamp `protobuf:"bytes,5,opt,name=expire_time,json=expireTime,proto3" json:"expire_time,omitempty"`
+	// As in Put.
+	Flags         uint64 `protobuf:"varint,6,opt,name=flags,proto3" json:"flags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1641,6 +1689,13 @@ func (x *ApplyPut) GetExpireTime() *timestamppb.Timestamp {
 		return x.ExpireTime
 	}
 	return nil
+}
+
+func (x *ApplyPut) GetFlags() uint64 {
+	if x != nil {
+		return x.Flags
+	}
+	return 0
 }
 
 // Request of Apply. It needs 1 to 100 puts and deletes, each of another key. If there are several, their values may
@@ -2138,7 +2193,7 @@ var File_gossip_v1_kv_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xf2\x01\n" +
+	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\x88\x02\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12 \n" +
@@ -2148,7 +2203,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"expireTime\x12\x1d\n" +
 	"\n" +
 	"node_bound\x18\x06 \x01(\bR\tnodeBound\x12\x1b\n" +
-	"\tis_folder\x18\a \x01(\bR\bisFolder\"\x7f\n" +
+	"\tis_folder\x18\a \x01(\bR\bisFolder\x12\x14\n" +
+	"\x05flags\x18\b \x01(\x04R\x05flags\"\x7f\n" +
 	"\x19KeyValueServiceGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\"\n" +
@@ -2163,7 +2219,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x1aKeyValueServiceGetResponse\x12&\n" +
 	"\x05entry\x18\x01 \x01(\v2\x10.gossip.v1.EntryR\x05entry\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12'\n" +
-	"\x0fis_linearizable\x18\x03 \x01(\bR\x0eisLinearizable\"\x86\x02\n" +
+	"\x0fis_linearizable\x18\x03 \x01(\bR\x0eisLinearizable\"\x9c\x02\n" +
 	"\x19KeyValueServicePutRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12,\n" +
@@ -2173,7 +2229,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"durability\x12+\n" +
 	"\x03ttl\x18\x05 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x1d\n" +
 	"\n" +
-	"node_bound\x18\x06 \x01(\bR\tnodeBound\"\xbe\x01\n" +
+	"node_bound\x18\x06 \x01(\bR\tnodeBound\x12\x14\n" +
+	"\x05flags\x18\a \x01(\x04R\x05flags\"\xbe\x01\n" +
 	"\x1aKeyValueServicePutResponse\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
 	"\n" +
@@ -2207,7 +2264,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"durability\x12\x14\n" +
 	"\x05found\x18\x03 \x01(\bR\x05found\x12;\n" +
 	"\vexpire_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"expireTime\"\x94\x02\n" +
+	"expireTime\"\xb8\x02\n" +
 	"\x1aKeyValueServiceListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
@@ -2218,17 +2275,20 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"onlyHidden\x12\x1c\n" +
 	"\tseparator\x18\x06 \x01(\tR\tseparator\x12\x1b\n" +
 	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x12\x18\n" +
-	"\areverse\x18\b \x01(\bR\areverse\"\x9a\x01\n" +
+	"\areverse\x18\b \x01(\bR\areverse\x12\"\n" +
+	"\flinearizable\x18\t \x01(\bR\flinearizable\"\xc3\x01\n" +
 	"\x1bKeyValueServiceListResponse\x12*\n" +
 	"\aentries\x18\x01 \x03(\v2\x10.gossip.v1.EntryR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12'\n" +
-	"\x0foptions_applied\x18\x03 \x01(\bR\x0eoptionsApplied\"\x94\x01\n" +
+	"\x0foptions_applied\x18\x03 \x01(\bR\x0eoptionsApplied\x12'\n" +
+	"\x0fis_linearizable\x18\x04 \x01(\bR\x0eisLinearizable\"\xaa\x01\n" +
 	"\fPutManyEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12+\n" +
 	"\x03ttl\x18\x03 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12\x1d\n" +
 	"\n" +
-	"node_bound\x18\x04 \x01(\bR\tnodeBound\"\xb7\x01\n" +
+	"node_bound\x18\x04 \x01(\bR\tnodeBound\x12\x14\n" +
+	"\x05flags\x18\x05 \x01(\x04R\x05flags\"\xb7\x01\n" +
 	"\x1dKeyValueServicePutManyRequest\x121\n" +
 	"\aentries\x18\x01 \x03(\v2\x17.gossip.v1.PutManyEntryR\aentries\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
@@ -2261,7 +2321,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x06absent\x18\x03 \x01(\bH\x00R\x06absent\x12\x14\n" +
 	"\x04hold\x18\x04 \x01(\x04H\x00R\x04holdB\n" +
 	"\n" +
-	"\bexpected\"\xcf\x01\n" +
+	"\bexpected\"\xe5\x01\n" +
 	"\bApplyPut\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12+\n" +
@@ -2269,7 +2329,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\vkeep_expiry\x18\x04 \x01(\bR\n" +
 	"keepExpiry\x12;\n" +
 	"\vexpire_time\x18\x05 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"expireTime\"\xa4\x02\n" +
+	"expireTime\x12\x14\n" +
+	"\x05flags\x18\x06 \x01(\x04R\x05flags\"\xa4\x02\n" +
 	"\x1bKeyValueServiceApplyRequest\x124\n" +
 	"\n" +
 	"conditions\x18\x01 \x03(\v2\x14.gossip.v1.ConditionR\n" +

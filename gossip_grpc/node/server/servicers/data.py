@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Sequence
 from functools import partial
 from itertools import compress, islice
 from typing import Any
@@ -31,6 +31,7 @@ from gossip_grpc.gen.gossip.v1 import (
     set_pb2,
     set_pb2_grpc,
 )
+from gossip_grpc.node.new_features import require_upgraded_members
 from gossip_grpc.node.peers.protocol import check_size
 from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.node.server.conditions.messages import check_read_keys, encode_entries
@@ -138,6 +139,11 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         value = common.decode_value(request.value)
         limits.check_key(key)
         limits.check_value(value)
+        if request.flags:
+            _check_flags(self._node, [request])
+            return self._node.engine.writes.put_many(
+                [PutEntry(key, value, ttl, request.node_bound, request.flags)], now
+            )[0]
         return self._node.engine.writes.put(key, value, now, ttl=ttl, node_bound=request.node_bound)
 
     async def Delete(
@@ -224,6 +230,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     async def Apply(
         self, request: kv_pb2.KeyValueServiceApplyRequest, context: Any
     ) -> kv_pb2.KeyValueServiceApplyResponse:
+        _check_flags(self._node, request.puts)
         return await self.conditional_writes.apply(request, context)
 
     async def List(
@@ -231,7 +238,13 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     ) -> kv_pb2.KeyValueServiceListResponse:
         await self._node.sessions.wait_for_session(request, context)
         parts = self._node.guard.find_readable(context, Data.KV, request.prefix)
-        return await read_entry_page(self._node, self._encoded_keys, request, parts)
+        if not request.linearizable:
+            return await read_entry_page(self._node, self._encoded_keys, request, parts)
+        require_upgraded_members(self._node.engine.store, "a linearizable listing")
+        call = peer_pb2.DecideRequest(list=request, readable=parts)
+        call.list.ClearField("session")
+        call.request.session.CopyFrom(request.session)
+        return (await self.conditional_writes.decide(call, context)).page
 
     async def PutMany(
         self, requests: AsyncIterator[kv_pb2.KeyValueServicePutManyRequest], context: Any
@@ -284,6 +297,12 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self._node.limits.check_key(key, field, held=not is_internal_key(key))
 
 
+def _check_flags(node: RunningNode, puts: Iterable[Any]) -> None:
+    store = node.engine.store
+    if store.marks.outdated and any(put.flags for put in puts):
+        require_upgraded_members(store, "an entry with flags")
+
+
 def _cover_earlier_writes(session: common_pb2.Session) -> None:
     """Let the dot of a batch's last write stand for all of this node's writes up to it, which keeps the token small."""
     session.complete.extend(session.dots)
@@ -316,6 +335,7 @@ async def _decode_batch(node: RunningNode, request: kv_pb2.KeyValueServicePutMan
     count = len(request.entries)
     if not 1 <= count <= MAX_BATCH:
         raise LocalError(f"entries has {count} items; give 1 to {MAX_BATCH} in a batch", field="entries")
+    _check_flags(node, request.entries)
     entries: list[PutEntry] = []
     for index, entry in enumerate(request.entries):
         if index % _ENTRIES_PER_STEP == _ENTRIES_PER_STEP - 1:
@@ -326,7 +346,7 @@ async def _decode_batch(node: RunningNode, request: kv_pb2.KeyValueServicePutMan
         value = common.decode_value(entry.value, f"{path}.value")
         limits.check_value(value, f"{path}.value")
         ttl = decode_ttl(entry, f"{path}.ttl")
-        entries.append(PutEntry(key, value, ttl, entry.node_bound))
+        entries.append(PutEntry(key, value, ttl, entry.node_bound, entry.flags))
     return entries
 
 

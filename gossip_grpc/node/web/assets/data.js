@@ -191,7 +191,7 @@ export class Keys extends PrefixTable {
     if (!dot) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, h("button", { class: "link", onclick: () => this.openKey(key) }, visible(key))));
     const left = entry.expireTime && liveTime("left", entry.expireTime);
     const ends = [left, left && nodeBound && ", ", nodeBound && "with its node"];
-    return h("tr", {}, this.opener(entry), h("td", { class: "value" }, h("span", { class: "clamped" }, short(describeValue(value)))),
+    return h("tr", {}, this.opener(entry), h("td", { class: "value" }, h("span", { class: "clamped" }, short(describeValue(value))), entry.flags && h("small", {}, ` flags ${entry.flags}`)),
       h("td", {}, h("span", { class: "clamped writer", title: dot.origin.nodeId }, dot.origin.nodeId)), h("td", {}, writeTime(clock)), h("td", {}, ends));
   }
 
@@ -220,6 +220,7 @@ export class Keys extends PrefixTable {
       const kept = entry && current;
       return {
         value: readValue(),
+        ...(kept?.flags && { flags: kept.flags }),
         nodeBound: kept && given.nodeBound === Boolean(entry.nodeBound) ? kept.nodeBound : given.nodeBound,
         ...(kept && given.ttl === shownTtl ? keepExpiry(kept) : given.ttl && { ttl: `${Number(given.ttl).toFixed(3)}s` }),
       };
