@@ -252,6 +252,7 @@ def use_new_fields(node):
     """The last release leaves these calls out, so nothing else may read their writes."""
     put = {"key": "new/expiry", "value": text(""), "ttl": DAY, "expire_time": format_time(12)}
     node.call("KeyValueService.Apply", "with an exact expiry", puts=[put])
+    node.call("KeyValueService.Get", "with a partial session", key="new/expiry", session={"is_partial": True})
     flagged = {"key": "new/flags", "value": text(""), "flags": 7}
     node.call("KeyValueService.Put", "with flags", **flagged)
     node.call("KeyValueService.PutMany", "with flags", entries=[flagged])
