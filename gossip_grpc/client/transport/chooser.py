@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 import time
 from collections.abc import Callable
-from dataclasses import dataclass, replace
+from dataclasses import replace
 from functools import partial
 
 from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.transport import node_choice
 from gossip_grpc.client.transport.backoff import add_jitter
+from gossip_grpc.client.transport.connector import NodePreferences
 from gossip_grpc.client.transport.failover import Target, Targets
 from gossip_grpc.client.transport.node_choice import Cause, Dial, Move, Search, Situation, Wait
 from gossip_grpc.client.transport.node_state import NodeState
@@ -36,21 +37,6 @@ _EXPLANATIONS = {
 
 _FAULTS = Cause.SILENT, Cause.PARTITIONED, Cause.DISK
 """The faults from which the monitor moves a client. After a failed connection, each call retries by itself."""
-
-
-@dataclass(frozen=True, slots=True)
-class NodePreferences:
-    """A client's options for the choice of its node.
-
-    Attributes:
-        prefer_in_sync: as in `Client`.
-        returns_to_first: whether to keep calls and streams at the first address that is in sync.
-        can_rebalance: whether several nodes may suit the client equally well.
-    """
-
-    prefer_in_sync: bool | None
-    returns_to_first: bool = False
-    can_rebalance: bool = False
 
 
 class NodeChooser:

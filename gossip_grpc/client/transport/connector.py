@@ -40,6 +40,20 @@ class DialSettings(NamedTuple):
         return (self.token, mine) == (other.token, theirs)
 
 
+class NodePreferences(NamedTuple):
+    """A client's options for the choice of its node.
+
+    Attributes:
+        prefer_in_sync: as in `Client`.
+        returns_to_first: whether to keep calls and streams at the first address that is in sync.
+        can_rebalance: whether several nodes may suit the client equally well.
+    """
+
+    prefer_in_sync: bool | None
+    returns_to_first: bool = False
+    can_rebalance: bool = False
+
+
 class Connector:
     """A client's credentials, session and cluster name. `Client` documents the arguments.
 

@@ -22,8 +22,8 @@ from gossip_grpc.client.transport import node_choice
 from gossip_grpc.client.transport.backoff import add_jitter
 from gossip_grpc.client.transport.blocking_pool import BlockingPool
 from gossip_grpc.client.transport.breaker import CircuitBreaker
-from gossip_grpc.client.transport.chooser import NodeChooser, NodePreferences
-from gossip_grpc.client.transport.connector import Connector
+from gossip_grpc.client.transport.chooser import NodeChooser
+from gossip_grpc.client.transport.connector import Connector, NodePreferences
 from gossip_grpc.client.transport.failover import Target, Targets
 from gossip_grpc.client.transport.pool import ConnectionPool, PoolUnavailableError
 from gossip_grpc.client.transport.probes import check_health
