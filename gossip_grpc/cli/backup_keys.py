@@ -20,7 +20,7 @@ from gossip_grpc.client.arguments import MIN_TTL
 from gossip_grpc.common import paths
 from gossip_grpc.core.model.changes import Area
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Kind, Lease, Record
+from gossip_grpc.core.model.records import Kind, Lease, Record, flags_of
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import backups
 from gossip_grpc.node.storage.backup_files import check_backup, check_log, describe_held_writes
@@ -72,14 +72,14 @@ class BackupReader:
         if content is None or key.startswith(RESERVED_PREFIX):  # deleted, or a service instance
             return None
         if not isinstance(content, Lease):
-            return Item(key, content)
+            return Item(key, content, flags=flags_of(record))
         ttl = content.expires_at / 1000 - time.time() if content.expires_at else None
         if ttl is not None and ttl < MIN_TTL:
             self._skipped["whose TTL has ended"] += 1
         elif content.node_bound:  # a write would bind it to the wrong node
             self._skipped["bound to a node, which only its application can write again"] += 1
         else:
-            return Item(key, content.value, ttl)
+            return Item(key, content.value, ttl, flags=flags_of(record))
         return None
 
 

@@ -20,6 +20,9 @@ _IGNORED_FIELDS = {"clock", "dot", "written_by", "written_at"}
 
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
 
+_CONSUL_LOCK_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
+"""The flags by which Consul's libraries mark the keys of locks and of semaphores."""
+
 
 def convert_consul_entry(found: object, warn: Callable[[str, str], None]) -> dict[str, Any]:
     """Convert an entry of `consul kv export`. Consul records no type, so a value that is valid UTF-8 becomes text.
@@ -31,8 +34,8 @@ def convert_consul_entry(found: object, warn: Callable[[str, str], None]) -> dic
         raise ValueError('it must be an object such as {"key": "a", "flags": 0, "value": "Yg=="}')
     for name in sorted(found.keys() - _CONSUL_FIELDS):
         raise ValueError(f"{name[:80]!r} is not a field of `consul kv export`, which has key, flags and value")
-    if found.get("flags"):
-        warn("flags", "is not 0, and is dropped. If this is the key of a Consul lock, it becomes a permanent key")
+    if found.get("flags") in _CONSUL_LOCK_FLAGS:
+        warn("flags", "marks the key of a Consul lock, which becomes a permanent key")
     encoded = "" if found.get("value") is None else found["value"]
     try:
         value: object = b64decode(encoded, validate=True).decode()
@@ -40,7 +43,7 @@ def convert_consul_entry(found: object, warn: Callable[[str, str], None]) -> dic
         value = {"base64": encoded}
     except ValueError, TypeError:
         raise ValueError("value is not base64, as --format consul requires") from None
-    return {"key": found.get("key"), "value": value}
+    return {"key": found.get("key"), "value": value, "flags": found.get("flags") or 0, "node_bound": False}
 
 
 def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None) -> Item | None:
@@ -58,11 +61,11 @@ def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None
         raise ValueError('it must be an object such as {"key": "a", "value": "b"}')
     if "ephemeral" in found:  # stored dumps may have this name
         found.setdefault("node_bound", found.pop("ephemeral"))
-    if "flags" in found:
+    if "flags" in found and "node_bound" not in found:  # our own output has both
         raise ValueError("flags is a field of Consul's export, whose values are base64; add --format consul")
     if "kvs" in found:
         raise ValueError("kvs is a field of etcd's export; add --format etcd")
-    for name in sorted(found.keys() - {*FIELDS, *_IGNORED_FIELDS}):
+    for name in sorted(found.keys() - {*FIELDS, "flags", *_IGNORED_FIELDS}):
         raise ValueError(parsing.unknown_name_message(name, FIELDS))
     if not isinstance(key := found.get("key"), str):
         raise ValueError("key must be text")
@@ -72,6 +75,8 @@ def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None
         if word is None:
             raise ValueError("node_bound must be true or false")
         bound = word == "on"
+    if type(flags := found.get("flags", 0)) is not int or not 0 <= flags < 2**64:
+        raise ValueError("flags must be an integer from 0 to 2^64 - 1")
     ttl = _parse_ttl(found.get("ttl"), warn)
     value = _parse_value(found.get("value"))
     if found.get("expires_at") is not None:
@@ -85,8 +90,8 @@ def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None
         )
         if at < parsing.MIN_LIKELY_TIMESTAMP:
             raise ValueError(f"expires_at is {at:g}, which as a Unix time is long past. Did you mean ttl?")
-        return Item(key, value, left, bound) if (left := at - time.time()) > 0 else None
-    return Item(key, value, ttl, bound)
+        return Item(key, value, left, bound, flags) if (left := at - time.time()) > 0 else None
+    return Item(key, value, ttl, bound, flags)
 
 
 def _parse_ttl(given: Any, warn: Callable[[str, str], None]) -> float | None:

@@ -79,11 +79,13 @@ class LoadPlan:
         details = []
         if entry.value != item.value:
             details.append(f"{watching.format_value(entry.value)} -> {watching.format_value(item.value)}")
+        if entry.flags != item.flags:
+            details.append(f"flags {entry.flags} -> {item.flags}")
         if entry.node_bound != item.node_bound or abs((entry.expires_at or 0) - expires_at) > _EXPIRY_TOLERANCE:
             old_expiry = _format_expiry(entry.expires_at, is_node_bound=entry.node_bound)
             details.append(f"expires {old_expiry} -> {_format_expiry(expires_at, is_node_bound=item.node_bound)}")
         if details:
-            kind = "expiry" if entry.value == item.value else "overwrite"
+            kind = "expiry" if (entry.value, entry.flags) == (item.value, item.flags) else "overwrite"
             self.changes[entry.key] = Change(entry.key, kind, "; ".join(details), item, entry.dot)
         else:
             del self.changes[entry.key]

@@ -176,9 +176,22 @@ async def test_input_that_is_empty_or_dropped_is_an_error(node: Node, text: str,
     assert problem in loaded.stderr
 
 
-async def test_the_flags_of_consul_are_not_dropped_silently(node: Node) -> None:
-    loaded = await load(node, '[{"key": "a", "flags": 42, "value": "Yg=="}]', options="--format consul")
-    assert "flags is not 0, and is dropped" in loaded.stderr
+@pytest.mark.parametrize(("flags", "is_lock"), [(2**64 - 1, False), (3_304_740_253_564_472_344, True)])
+async def test_the_flags_of_consul_survive_a_load_and_every_export(node: Node, flags: int, is_lock: bool) -> None:
+    loaded = await load(node, f'[{{"key": "a", "flags": {flags}, "value": "Yg=="}}]', options="--format consul")
+    assert ("becomes a permanent key" in loaded.stderr, (await node.kv.get("a")).flags) == (is_lock, flags)
+    for export in ("dump", "list --output json"):
+        text = (await command(node, *export.split())).stdout
+        await node.kv.put("a", "b")
+        assert f"flags 0 -> {flags}" in (await load(node, text, options="--dry-run")).stdout
+        await load(node, text)
+        assert [(entry.value, entry.flags) async for entry in node.kv.list()] == [("b", flags)]
+
+
+@pytest.mark.parametrize("flags", ["-1", str(2**64), '"1"', "[1]"])
+async def test_invalid_flags_are_reported(node: Node, flags: str) -> None:
+    loaded = await load(node, f'{{"key": "a", "flags": {flags}, "value": ""}}', options="--format consul --dry-run")
+    assert "line 1: flags must be an integer" in loaded.stderr
 
 
 async def test_the_position_to_resume_from_counts_expired_entries(node: Node) -> None:

@@ -170,3 +170,12 @@ async def test_a_dump_loads_unchanged_whatever_the_encoding_of_stdout(node, tmp_
     (file := tmp_path / "dump.jsonl").write_bytes(dumped)
     assert (await command(node, "load", str(file))).stdout == "3 entries written\n"
     assert await read_all(node) == stored
+
+
+async def test_a_backup_restores_the_flags_of_its_keys(node, tmp_path):
+    await node.kv.put("a", "v", flags=7)
+    await node.kv.put("b", "v", flags=8, ttl=3_600)
+    backup = await back_up(node, tmp_path)
+    await node.kv.put_many({"a": "v", "b": "v"})
+    await command(node, "load", backup, "--all")
+    assert [entry.flags async for entry in node.kv.list()] == [7, 8]

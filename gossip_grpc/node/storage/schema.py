@@ -32,6 +32,7 @@ from gossip_grpc.core.model.records import (
     split_actor,
 )
 from gossip_grpc.node.storage.checksums import checksum_of
+from gossip_grpc.node.storage.lineages import decode_lineage, has_lineage_column
 
 APPLICATION_ID = 0x676F7370
 """The `application_id` of our databases: "gosp" in ASCII."""
@@ -576,8 +577,9 @@ def read_records(
     values: Iterable[Any] = (),
 ) -> Iterator[StoredRecord]:
     """Yield the stored records, by default in order of origin and sequence."""
-    for columns in connection.execute(f"{SELECT_RECORDS} {where}", tuple(values)):
-        yield decode_row(columns, offsets, origins.origin_of)
+    column = "lineage" if has_lineage_column(connection) else "NULL"
+    for row in connection.execute(f"SELECT {_COLUMNS}, {column} FROM records {where}", tuple(values)):  # noqa: S608  constants
+        yield decode_row(row[:-1], offsets, origins.origin_of, None if row[-1] is None else decode_lineage(row[-1]))
 
 
 def _encode_ranges(ranges: Sequence[tuple[int, int]]) -> str:
