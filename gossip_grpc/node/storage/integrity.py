@@ -68,21 +68,18 @@ def _add_checksums(connection: sqlite3.Connection) -> None:
         connection.execute("BEGIN IMMEDIATE")
         for table in () if _has_checksum_column(connection) else ("records", "origins"):
             connection.execute(f"ALTER TABLE {table} ADD COLUMN checksum INTEGER")
-    for batch in _unchecked_records(connection):
-        checksums = record_checksums({}, used_columns(batch))
+    for batch in iter_batches(connection, "checksum IS NULL"):
         with connection:  # one transaction would need a log as large as the database
             connection.execute("BEGIN IMMEDIATE")
-            connection.executemany(
-                "UPDATE records SET checksum = ? WHERE origin = ? AND sequence = ?",
-                [(checksum, *row[:2]) for checksum, row in zip(checksums, batch, strict=True)],
-            )
+            update_checksums(connection, batch)
     with connection:
         connection.execute("BEGIN IMMEDIATE")
         _seal_metadata(connection)
 
 
-def _unchecked_records(connection: sqlite3.Connection) -> Iterator[Sequence[Row]]:
-    select = f"{schema.SELECT_RECORDS} WHERE (origin, sequence) > (?, ?) AND checksum IS NULL ORDER BY 1, 2"
+def iter_batches(connection: sqlite3.Connection, condition: str) -> Iterator[Sequence[Row]]:
+    """Yield the records that meet an SQL condition. The caller may change each batch's rows."""
+    select = f"{schema.SELECT_RECORDS} WHERE (origin, sequence) > (?, ?) AND {condition} ORDER BY 1, 2"
     last: Row = (-(2**63), 0)
     while True:
         with closing(connection.execute(select, last)) as rows:
@@ -91,6 +88,15 @@ def _unchecked_records(connection: sqlite3.Connection) -> Iterator[Sequence[Row]
             return
         yield batch
         last = batch[-1][:2]
+
+
+def update_checksums(connection: sqlite3.Connection, batch: Sequence[Row]) -> None:
+    """Give some records the checksums of their present columns."""
+    checksums = record_checksums({}, used_columns(batch))
+    connection.executemany(
+        "UPDATE records SET checksum = ? WHERE origin = ? AND sequence = ?",
+        [(checksum, *row[:2]) for checksum, row in zip(checksums, batch, strict=True)],
+    )
 
 
 def _seal_metadata(connection: sqlite3.Connection) -> None:

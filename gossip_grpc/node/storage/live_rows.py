@@ -7,14 +7,12 @@ leaves copies of rows behind when it moves them, so a backup must never hold suc
 from __future__ import annotations
 
 import sqlite3
-from itertools import batched
 from pathlib import Path
 
 from gossip_grpc.core.model.changes import Area, StoredRecord
 from gossip_grpc.core.model.records import Kind, make_record
 from gossip_grpc.node.storage import schema
-from gossip_grpc.node.storage.checksums import record_checksums
-from gossip_grpc.node.storage.record_rows import BATCH_SIZE, used_columns
+from gossip_grpc.node.storage.integrity import iter_batches, update_checksums
 
 _IS_SUPERSEDED_VALUE = f"kind = {Kind.REGISTER:d} AND area != {schema.IN_SLOT} AND value IS NOT NULL"
 
@@ -33,13 +31,8 @@ def copy_rows(source: Path, copy: sqlite3.Connection) -> None:
             if kind == "table":
                 columns = _select_record_columns(copy) if name == "records" else "*"
                 copy.execute(f"INSERT INTO main.{name} SELECT {columns} FROM source.{name}")  # noqa: S608  its own schema
-        emptied = copy.execute(f"{schema.SELECT_RECORDS} WHERE {_IS_SUPERSEDED_VALUE}").fetchall()
-        for rows in batched(emptied, BATCH_SIZE, strict=False):
-            checksums = record_checksums({}, used_columns(rows))
-            copy.executemany(
-                "UPDATE main.records SET checksum = ? WHERE origin = ? AND sequence = ?",
-                [(checksum, *row[:2]) for checksum, row in zip(checksums, rows, strict=True)],
-            )
+        for batch in iter_batches(copy, _IS_SUPERSEDED_VALUE):
+            update_checksums(copy, batch)
     copy.execute("DETACH source")
 
 
