@@ -28,6 +28,13 @@ WRITES: dict[str, Callable[[Engine, str], object]] = {
     "small sets": lambda engine, key: engine.writes.set_add(key, [key], 0.0),
     "sets with a TTL": lambda engine, key: engine.writes.set_add(key, [key], 0.0, ttl=DAY_MS),
     "counters": lambda engine, key: engine.writes.add(key, 1, 0.0),
+    "keys outside ASCII": lambda engine, key: engine.writes.put(f"\N{ROCKET}{key * 5}", "", 0.0),
+    "touched keys": lambda engine, key: (
+        engine.writes.put(key, key, 0.0, ttl=DAY_MS),
+        engine.writes.touch(key, 2 * DAY_MS, 0.0),
+    ),
+    "events": lambda engine, key: engine.writes.publish(key * 2, key, key * 2, 0.0, request_id=key),
+    "request IDs": lambda engine, key: engine.writes.add("hits", 1, 0.0, request_id=key),
 }
 
 

@@ -73,6 +73,8 @@ _NODE_BOUND_BYTES = 230
 """A lease without a TTL, and its entry in the index by node."""
 _TOMBSTONE_BYTES = 360
 """A tombstone's entries in the queue for garbage collection."""
+_EVENT_ID_BYTES = 150
+"""The entry of an event in the index of request IDs."""
 _LINEAGE_BYTES = 230
 """What a touch or a conditional write knows of the write that it builds on."""
 _WINDOW_RECEIPT_BYTES = 1_000
@@ -153,7 +155,8 @@ class Usage:
             size += _text_bytes(record.slot[1]) + (0 if record.window is None else _WINDOW_RECEIPT_BYTES)
         elif data_type is _EVENTS:
             event = record.content
-            size += _text_bytes(event.topic) + _text_bytes(event.ordering_key) + _text_bytes(event.request_id)
+            size += sum(map(_text_bytes, (event.topic, event.ordering_key, event.request_id)))
+            size += _EVENT_ID_BYTES if event.request_id else 0
         return size
 
     def count_keys(self, records: list[Record], size: int, *, has_ttl: bool = False) -> None:

@@ -41,3 +41,20 @@ def test_no_node_keeps_a_touch_of_a_deleted_key():
     for seed in range(300):
         steps, showing = play(seed)
         assert not showing, (seed, steps)
+
+
+def test_a_touch_ends_although_its_node_learns_of_the_delete_only_from_a_peer_that_lacks_the_touch():
+    engines = [start(origin) for origin in (A, B, C)]
+    deleter, peer, toucher = stores = [engine.store for engine in engines]
+    engines[0].writes.put("k", "ann", 0.0, ttl=60_000)
+    sync(toucher, deleter, 0.0)
+    engines[0].writes.delete("k", 0.0)
+    engines[2].writes.touch("k", 90_000, 0.0)
+    sync(peer, deleter, 0.0)
+    sync(deleter, toucher, 0.0)
+    end_orphans(deleter, 0.0)
+    for store in stores:
+        store.purge(0.0, 0.0)
+    for here, there in (toucher, peer), (peer, deleter), (toucher, deleter):
+        sync(here, there, 0.0)
+    assert toucher.registers.get("k") is None

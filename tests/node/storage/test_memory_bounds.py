@@ -10,7 +10,7 @@ from gossip_grpc.node.storage import integrity, record_rows, schema, writer
 from gossip_grpc.node.storage.schema import OriginTable
 from tests.node.storage.test_storage import memory
 from tests.support.nodes import agree, config, failing_disks, until, wait_for_links
-from tests.support.samples import A, register
+from tests.support.samples import A, B, register
 
 MIB = 1 << 20
 
@@ -61,3 +61,11 @@ async def test_a_node_whose_disk_is_too_far_behind_takes_no_more_rumors(tmp_path
             await until(lambda: b.driver.streams.received["heartbeat"] > heartbeats + 1)
             assert b.engine.store.registers.get("second") is None
         await agree(a, b)
+
+
+async def test_the_backlog_of_a_failing_disk_may_take_only_a_share_of_the_data_limit(tmp_path, monkeypatch):
+    monkeypatch.setattr(writer, "CLIENT_MARGIN", 10)
+    async with Node(config("a", data_dir=str(tmp_path), max_data_bytes=4 * MIB)) as a:
+        with failing_disks():
+            a.engine.store.merge([register(f"k{number}", "v", B, number) for number in range(1, 4_001)], 0.0)
+            await until(a.driver.streams.is_swamped)
