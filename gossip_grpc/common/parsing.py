@@ -257,7 +257,9 @@ def escape_controls(text: str) -> str:
 
 def escape_json_controls(document: str) -> str:
     """Escape the control characters that JSON of one line may have, which some readers take for the end of a line."""
-    return document if document.isascii() and document.isprintable() else CONTROLS.sub(_escape_for_json, document)
+    if document.isascii() and "\x7f" not in document:  # JSON has no other control character of ASCII
+        return document
+    return CONTROLS.sub(_escape_for_json, document)
 
 
 def _escape_for_json(found: re.Match[str]) -> str:

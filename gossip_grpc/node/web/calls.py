@@ -46,6 +46,7 @@ from gossip_grpc.node.web import http
 from gossip_grpc.node.web.connection_limits import ConnectionLimits, find_connection_limits
 from gossip_grpc.node.web.http import HttpExchange, TooLargeError
 from gossip_grpc.node.web.requests import UNSUPPORTED_CONDITION, FieldError, from_json, is_condition_name
+from gossip_grpc.node.web.responses import to_json
 
 MAX_BODY_BYTES = 2 * MAX_DATA_REQUEST_BYTES
 """The largest message that is read. It exceeds the gRPC limit because JSON is larger than protobuf."""
@@ -145,7 +146,7 @@ class _WireFormat:
             return from_json(method.request, raw, is_strict=self.is_strict, is_write=_is_write(method.name))
         except FieldError as error:
             raise LocalError(str(error), field=error.field) from None
-        except (json_format.ParseError, ValueError, RecursionError) as error:
+        except (ValueError, RecursionError) as error:
             name = method.request.DESCRIPTOR.name
             why = (
                 "it is nested too deeply"
@@ -155,7 +156,7 @@ class _WireFormat:
             raise LocalError(f"the request is not a valid {name} in JSON: {why}; see docs/api.md") from None
 
     def encode(self, response: Message) -> bytes:
-        return _to_json(response).encode() if self.is_json else response.SerializeToString()
+        return to_json(response).encode() if self.is_json else response.SerializeToString()
 
 
 _WIRE_FORMATS = {
@@ -589,10 +590,6 @@ def _too_large(size: int, most: int) -> LimitError:
         f"the message has at least {size:,} bytes; the limit is {most:,}. Split it into several calls",
         reason=Reason.MESSAGE_LIMIT,
     )
-
-
-def _to_json(message: Message) -> str:
-    return parsing.escape_json_controls(json_format.MessageToJson(message, indent=None, ensure_ascii=False))
 
 
 # Headers

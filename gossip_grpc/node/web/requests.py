@@ -1,18 +1,24 @@
 """Parses JSON requests: protobuf's JSON mapping, plus the lenient value syntax of `parsing`.
 
-Sizes and types are checked before a message is built, because building is slow and protobuf's errors suggest no fix.
+One pass checks each value and converts it for the message's constructor, because `json_format` is several times as
+slow, and its errors suggest no fix.
 """
 
 from __future__ import annotations
 
 import json
 import re
+from base64 import b64decode
+from contextlib import suppress
+from functools import cache
 from math import inf
-from typing import Any
+from typing import Any, NamedTuple
 
 from google.protobuf import json_format
 from google.protobuf.descriptor import FieldDescriptor
 from google.protobuf.message import Message
+from google.protobuf.message_factory import GetMessageClass
+from google.protobuf.wrappers_pb2 import DoubleValue
 
 from gossip_grpc.common import parsing
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS
@@ -44,6 +50,8 @@ _SELECTORS = frozenset(
 
 _BASE64 = re.compile(r"(?:[\w+/-]{4})*+(?:[\w+/-]{2}(?:==)?|[\w+/-]{3}=?)?", re.ASCII)
 """Standard or URL-safe, with or without padding. Python's protobuf would drop all other characters."""
+
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 _MAX_SECONDS = 315_576_000_000
 """The longest protobuf Duration."""
@@ -85,14 +93,13 @@ def from_json(kind: type[Message], raw: bytes, *, is_strict: bool, is_write: boo
         is_write: whether an unknown field may be meant as a condition.
 
     Raises:
-        ValueError: the request is invalid; also json_format.ParseError.
+        ValueError: the request is invalid.
     """
     _check_size(raw)
     found = json.loads(raw.decode() or "{}", object_pairs_hook=_reject_duplicate_fields, parse_int=parsing.json_integer)
     if not isinstance(found, dict):
         raise ValueError("it must be an object")
-    fields = _RequestValidator(is_strict, is_write).check_message(kind.DESCRIPTOR, found, "")
-    return json_format.ParseDict(fields, kind())
+    return kind(**_RequestValidator(is_strict, is_write).check_message(kind.DESCRIPTOR, found, ""))
 
 
 def _check_size(raw: bytes) -> None:
@@ -118,40 +125,77 @@ def _reject_duplicate_fields(pairs: list[tuple[str, Any]]) -> dict[str, Any]:
     return found
 
 
+class _Field(NamedTuple):
+    """What the validator needs of a field, because each access to a descriptor is slow."""
+
+    descriptor: Any
+    name: str
+    oneof: str
+    is_plain_text: bool
+    is_map: bool
+
+
+@cache
+def _index_fields(kind: Any) -> dict[str, _Field]:
+    """Return the fields of a message by both of their names."""
+    fields = {}
+    for field in kind.fields:
+        is_text = field.type == FieldDescriptor.TYPE_STRING and not field.is_repeated
+        fields[field.json_name] = fields[field.name] = _Field(
+            field,
+            field.name,
+            field.containing_oneof.name if field.containing_oneof else "",
+            is_plain_text=is_text and field.full_name not in _SELECTORS,
+            is_map=field.message_type is not None and field.message_type.GetOptions().map_entry,
+        )
+    return fields
+
+
 class _RequestValidator:
-    """Validates the values of one request, and normalizes them to protobuf's JSON mapping."""
+    """Validates the values of one request, and converts them to the arguments of protobuf's constructors."""
 
     def __init__(self, is_strict: bool, is_write: bool) -> None:
         self._is_write = is_write
         self._is_strict = is_strict
 
     def check_message(self, kind: Any, given: Any, path: str) -> Any:
-        if kind.full_name == "google.protobuf.Duration":
-            return _check_duration(given, path)
-        if kind.full_name.startswith("google.protobuf."):
-            return given
-        if given in ("", []):  # protobuf reads these as an empty message, and PHP writes one as []
-            return {}
+        if (full_name := kind.full_name).startswith("google.protobuf."):
+            is_duration = full_name == "google.protobuf.Duration"
+            return _parse_standard_type(
+                GetMessageClass(kind), _check_duration(given, path) if is_duration else given, path
+            )
         if not isinstance(given, dict):
+            if given in ("", []):  # protobuf reads these as an empty message, and PHP writes one as []
+                return {}
             raise _field_error(path, given, _describe_message(kind))
-        fields = {name: field for field in kind.fields for name in (field.json_name, field.name)}
-        prefix = f"{path}." if path else ""
-        unknown = given.keys() - fields.keys()
+        fields, prefix = _index_fields(kind), f"{path}." if path else ""
+        if not given.keys() <= fields.keys():
+            self._check_unknown_fields(kind, given.keys() - fields.keys(), prefix)
+        arguments: dict[str, Any] = {}
+        choices: dict[str, str] = {}
+        for name, one in given.items():
+            if (field := fields.get(name)) is None:
+                continue
+            if not (field.is_plain_text and type(one) is str and one.isascii()):
+                one = self._check_field(field, one, prefix + name)  # noqa: PLW2901  its checked form
+            if field.oneof and one is not None and (other := choices.setdefault(field.oneof, name)) != name:
+                raise FieldError(prefix + name, f"cannot be combined with `{other}`; give only one of them")
+            arguments[field.name] = one
+        return arguments
+
+    def _check_unknown_fields(self, kind: Any, unknown: set[str], prefix: str) -> None:
         if self._is_write and (condition := min(filter(is_condition_name, unknown), default="")):
             raise FieldError(prefix + condition[:80], UNSUPPORTED_CONDITION)
-        if unknown and (self._is_strict or kind.full_name != "gossip.v1.Session"):
+        if self._is_strict or kind.full_name != "gossip.v1.Session":
             advice = parsing.unknown_name_message(name := min(unknown)[:80], [field.json_name for field in kind.fields])
             raise FieldError(parsing.escape_controls(prefix + name), f"is not a field of {kind.name}: {advice}")
-        return {
-            name: self._check_field(fields[name], one, prefix + name) for name, one in given.items() if name in fields
-        }
 
-    def _check_field(self, field: Any, given: Any, path: str) -> Any:
+    def _check_field(self, described: _Field, given: Any, path: str) -> Any:
+        field, is_map = described.descriptor, described.is_map
         if self._is_strict and field.full_name in _SELECTORS and _is_empty(given):
             raise FieldError(path, "is empty; give it a value, or omit it to select all")
         if given is None:
             return None
-        is_map = field.message_type is not None and field.message_type.GetOptions().map_entry
         if not is_map and not field.is_repeated:
             return self._check_value(field, given, path)
         if not isinstance(given, dict if is_map else list):
@@ -159,8 +203,11 @@ class _RequestValidator:
         if len(given) > (most := _MAX_ITEMS.get(field.json_name, MAX_BATCH)):
             raise FieldError(path, f"has {len(given)} items; send at most {most} in one request")
         if isinstance(given, dict):
-            values = field.message_type.fields_by_name["value"]
-            return {name: self._check_value(values, one, f"{path}[{name[:80]!r}]") for name, one in given.items()}
+            keys, values = field.message_type.fields
+            return {
+                _check_scalar(keys, name, path): self._check_value(values, one, f"{path}[{name[:80]!r}]")
+                for name, one in given.items()
+            }
         return [self._check_value(field, one, f"{path}[{index}]") for index, one in enumerate(given)]
 
     def _check_value(self, field: Any, given: Any, path: str) -> Any:
@@ -177,7 +224,7 @@ class _RequestValidator:
         number = parsing.json_integer(given) if isinstance(given, str) and given.isdecimal() else given
         if type(number) in (int, float) and abs(number) < 2**31:
             if any(number == value.number for value in field.enum_type.values):
-                return given
+                return int(number)
             raise _field_error(path, given, f"one of {', '.join(short)}")
         if not isinstance(number, str):
             raise _field_error(path, given, f"one of {', '.join(short)}")
@@ -202,19 +249,32 @@ def _check_scalar(field: Any, given: Any, path: str) -> Any:
     if field.type == FieldDescriptor.TYPE_BYTES:
         if not _BASE64.fullmatch(given):
             raise FieldError(path, "is not base64; encode the bytes, or send text in the field `text`")
-        # protobuf decodes it as URL-safe, and Python warns that it will drop these two characters there.
-        return given.replace("+", "-").replace("/", "_")
+        return b64decode(given.replace("-", "+").replace("_", "/") + "=" * (-len(given) % 4))
     if field.cpp_type in _INTEGERS:
-        low, high = _INTEGERS[field.cpp_type]
-        try:
-            number = parsing.json_integer(given) if isinstance(given, str) and given.lstrip("+-").isdecimal() else given
-            number = float(number) if isinstance(number, str) else number
-            is_valid = type(number) in (int, float) and low <= number <= high and number % 1 == 0
-        except ValueError:
-            is_valid = False
-        if not is_valid:
-            raise _field_error(path, given, f"an integer from {low} to {high}")
+        return _check_integer(given, *_INTEGERS[field.cpp_type], path)
+    if field.cpp_type != FieldDescriptor.CPPTYPE_STRING:
+        if type(given) not in (int, float, str):
+            raise _field_error(path, given, "a number")
+        return _parse_standard_type(DoubleValue, given, path).value
+    if not given.isascii() and _SURROGATE.search(given):
+        raise FieldError(path, "has half of a surrogate pair, which is not text; send bytes as base64")
     return given
+
+
+def _check_integer(given: Any, low: int, high: int, path: str) -> int:
+    with suppress(ValueError):
+        number = parsing.json_integer(given) if isinstance(given, str) and given.lstrip("+-").isdecimal() else given
+        number = float(number) if isinstance(number, str) and " " not in number else number
+        if type(number) in (int, float) and low <= number <= high and number % 1 == 0:
+            return int(number)
+    raise _field_error(path, given, f"an integer from {low} to {high}")
+
+
+def _parse_standard_type(kind: type[Message], given: Any, path: str) -> Any:
+    try:
+        return json_format.ParseDict(given, kind())
+    except (json_format.ParseError, ValueError, TypeError, OverflowError) as error:
+        raise FieldError(path, f"is invalid: {parsing.escape_controls(str(error)[:200])}") from None
 
 
 def _check_duration(given: Any, path: str) -> str:

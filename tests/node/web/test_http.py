@@ -50,7 +50,10 @@ async def ask(
             connection.request(method, path, body=body, headers=headers or {})
             response = connection.getresponse()
             found = {name.lower(): value for name, value in response.getheaders()}
-            return Answer(response.status, response.read().decode(), found)
+            has_envelopes = "connect+" in response.getheader("content-type", "")  # their lengths are not text
+            return Answer(
+                response.status, response.read().decode(errors="replace" if has_envelopes else "strict"), found
+            )
         finally:
             connection.close()
 

@@ -27,6 +27,7 @@ SCALARS: dict[int, st.SearchStrategy[Any]] = {
     FieldDescriptor.TYPE_BOOL: st.booleans(),
     FieldDescriptor.TYPE_BYTES: st.binary(max_size=9),
     FieldDescriptor.TYPE_DOUBLE: st.floats(allow_nan=False),
+    FieldDescriptor.TYPE_FIXED64: st.integers(0, 2**64 - 1),
     FieldDescriptor.TYPE_INT32: st.integers(-(2**31), 2**31 - 1),
     FieldDescriptor.TYPE_INT64: st.integers(-(2**63), 2**63 - 1),
     FieldDescriptor.TYPE_SINT64: st.integers(-(2**63), 2**63 - 1),
@@ -45,7 +46,8 @@ def messages(draw: st.DrawFn, kind: Descriptor) -> Message:
         return made
     for field in draw(st.lists(st.sampled_from(list(kind.fields)), unique=True)) if kind.fields else ():
         if field.message_type is not None and field.message_type.GetOptions().map_entry:
-            getattr(made, field.name).update(draw(st.dictionaries(st.text(max_size=3), st.text(max_size=3))))
+            entry = draw(messages(field.message_type))
+            made.MergeFrom(type(made)(**{field.name: {entry.key: entry.value}}))
         elif field.message_type is not None:
             part = draw(messages(field.message_type))
             target = getattr(made, field.name)
@@ -79,8 +81,21 @@ def test_arbitrary_json_is_a_valid_request_or_a_client_error(kind: Descriptor, d
     names = st.sampled_from([field.json_name for field in kind.fields] or [""])
     raw = data.draw(st.binary() | st.dictionaries(names, anything).map(json.dumps).map(str.encode))
     for is_strict in (True, False):
-        with contextlib.suppress(json_format.ParseError, ValueError, RecursionError):  # of which the caller is told
+        with contextlib.suppress(ValueError, RecursionError):  # of which the caller is told
             assert isinstance(from_json(GetMessageClass(kind), raw, is_strict=is_strict), Message)
+
+
+@pytest.mark.parametrize(
+    ("fields", "problem"),
+    [
+        ({"value": {"text": "a", "data": "YQ"}}, "value.data cannot be combined with `text`"),
+        ({"key": "\ud800"}, "key has half of a surrogate pair"),
+        ({"session": {"clock": 1.5}}, "session.clock is 1.5"),
+    ],
+)
+def test_a_request_names_the_field_that_protobuf_cannot_take(fields: dict[str, Any], problem: str) -> None:
+    with pytest.raises(ValueError, match=problem):
+        from_json(kv_pb2.KeyValueServicePutRequest, json.dumps(fields).encode(), is_strict=True)
 
 
 @pytest.mark.parametrize("number", [99, "99", -1])
