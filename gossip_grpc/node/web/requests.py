@@ -263,8 +263,9 @@ def _check_scalar(field: Any, given: Any, path: str) -> Any:
 
 def _check_integer(given: Any, low: int, high: int, path: str) -> int:
     with suppress(ValueError):
-        number = parsing.json_integer(given) if isinstance(given, str) and given.lstrip("+-").isdecimal() else given
-        number = float(number) if isinstance(number, str) and " " not in number else number
+        is_decimal = isinstance(given, str) and given.lstrip("+-").isdecimal()
+        number: Any = parsing.json_integer(given) if is_decimal else given
+        number = float(number) if type(given) is str and not is_decimal and " " not in given else number
         if type(number) in (int, float) and low <= number <= high and number % 1 == 0:
             return int(number)
     raise _field_error(path, given, f"an integer from {low} to {high}")
