@@ -23,10 +23,16 @@ func binary(data []byte) *gossipv1.Value {
 // PutOption is an option of Put, PutBytes, Create, Update and Apply.
 type PutOption func(*putOptions)
 
-type putOptions struct{ ttl *durationpb.Duration }
+type putOptions struct {
+	ttl   *durationpb.Duration
+	flags uint64
+}
 
 // WithTTL makes the key expire. Without it, the key stays until it is deleted.
 func WithTTL(ttl time.Duration) PutOption { return func(o *putOptions) { o.ttl = durationpb.New(ttl) } }
+
+// WithFlags stores a number with the value, as in Consul. The entry keeps it until the next write of its value.
+func WithFlags(flags uint64) PutOption { return func(o *putOptions) { o.flags = flags } }
 
 // RequestOption is an option of Add and Publish.
 type RequestOption func(*requestOptions)
@@ -68,7 +74,8 @@ func (c *Client) PutBytes(ctx context.Context, key string, data []byte, options 
 }
 
 func (c *Client) put(ctx context.Context, key string, value *gossipv1.Value, options []PutOption) error {
-	_, err := c.KV.Put(ctx, &gossipv1.KeyValueServicePutRequest{Key: key, Value: value, Ttl: applyOptions(options).ttl})
+	given := applyOptions(options)
+	_, err := c.KV.Put(ctx, &gossipv1.KeyValueServicePutRequest{Key: key, Value: value, Ttl: given.ttl, Flags: given.flags})
 	return err
 }
 
@@ -101,6 +108,24 @@ func (c *Client) Publish(ctx context.Context, topic, text string, options ...Req
 func (c *Client) Resolve(ctx context.Context, service string, tags ...string) ([]*gossipv1.Instance, error) {
 	response, err := c.Discovery.Resolve(ctx, &gossipv1.DiscoveryServiceResolveRequest{Service: service, Tags: tags})
 	return response.GetInstances(), err
+}
+
+// RegisterPermanently registers an instance until it is deregistered, or changes that registration. It outlives this process,
+// so give it a Check, which may be a Heartbeat.
+func (c *Client) RegisterPermanently(ctx context.Context, registration *Registration) (*gossipv1.Instance, error) {
+	// A node that does not know IsPermanent rejects the TTL of 0.
+	request := &gossipv1.DiscoveryServiceRegisterRequest{Registration: registration, IsPermanent: true, Ttl: durationpb.New(0)}
+	response, err := c.Discovery.Register(ctx, request)
+	return response.GetInstance(), err
+}
+
+// Heartbeat reports the health of an instance whose check is a Heartbeat, and returns whether it is still registered. An empty
+// problem means that it is healthy.
+func (c *Client) Heartbeat(ctx context.Context, registration *Registration, problem string) (found bool, err error) {
+	response, err := c.Discovery.Heartbeat(ctx, &gossipv1.DiscoveryServiceHeartbeatRequest{
+		Service: registration.GetService(), Address: registration.GetAddress(), Port: registration.GetPort(), Problem: problem,
+	})
+	return response.GetFound(), err
 }
 
 // WaitForCopies waits until that many other nodes hold the writes of the context's receipt; see WithReceipt. After the

@@ -73,13 +73,16 @@ func (c *Client) Apply(ctx context.Context, transaction Transaction, options ...
 	for key, data := range transaction.PutBytes {
 		request.Puts = append(request.Puts, &gossipv1.ApplyPut{Key: key, Value: binary(data), Ttl: ttl, KeepExpiry: transaction.KeepExpiry})
 	}
+	for _, put := range request.Puts {
+		put.Flags = applyOptions(options).flags
+	}
 	response, err := c.KV.Apply(ctx, request)
 	if err != nil {
 		return nil, err
 	}
 	written := make(Entries, len(request.Puts))
 	for _, put := range request.Puts {
-		entry := &gossipv1.Entry{Key: put.Key, Value: put.Value, Dot: response.Dots[put.Key], Clock: response.Session.GetClock()}
+		entry := &gossipv1.Entry{Key: put.Key, Value: put.Value, Flags: put.Flags, Dot: response.Dots[put.Key], Clock: response.Session.GetClock()}
 		if ttl != nil {
 			entry.ExpireTime = timestamppb.New(time.Now().Add(ttl.AsDuration()))
 		} else if put.KeepExpiry {

@@ -44,7 +44,7 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 		}
 		response, err := c.KV.Apply(ctx, &gossipv1.KeyValueServiceApplyRequest{
 			Conditions:     []*gossipv1.Condition{expectEntry(key, entry)},
-			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, Ttl: ttl, KeepExpiry: true}},
+			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, Ttl: ttl, Flags: applyOptions(options).flags, KeepExpiry: true}},
 			ReturnConflict: true,
 		})
 		if err != nil {

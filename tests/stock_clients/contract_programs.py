@@ -14,7 +14,9 @@ the program adds no retries. The responses are:
     resolve SERVICE -> ADDRESS:PORT...   list PREFIX -> KEY...          drain SERVICE ADDRESS PORT
     counter KEY -> VALUE                 nest KEY                       proceed KEY
     close client                         expire KEY SECONDS             peek KEY -> [VALUE]
-    deposit KEY VALUE NODES              own-copies NODES
+    deposit KEY VALUE NODES              own-copies NODES               flag KEY FLAGS -> FLAGS
+    enrol SERVICE PORT WEIGHT            beat SERVICE PORT PROBLEM -> true|false
+    audit PREFIX -> KEY...
 
     watch SERVICE -> ADDRESS:PORT...     subscribe TOPIC -> TEXT        mirror PREFIX -> current|stale KEY=VALUE...
     keys PREFIX -> KEY=[VALUE]           sell KEY [receipt-]put|upload|publish -> written, REASON|confirmed, ...
@@ -28,6 +30,7 @@ the program adds no retries. The responses are:
     linger GATE KEY TTL|- -> read, written                              abandon GATE NAME -> cancelled
 
 `append` adds the word and a comma with a conditional update, and `nest` updates a missing key inside its own update.
+`enrol` registers permanently, with a heartbeat check and the metadata `port`. `audit` is a linearizable `list`.
 The word `''` is an empty text.
 `peek` reads the last mirror. `deposit` is a put through a view with copies. `copies` waits for all that the node holds,
 and `own-copies`, which only Python has, for the client's writes.

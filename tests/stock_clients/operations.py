@@ -120,6 +120,31 @@ async def test_each_library_extends_a_session_and_revives_none(node, connect):
         assert list((await program.attempt("touch", "session")).words) == ["false"], program
 
 
+async def test_each_library_registers_permanently_and_follows_the_weights(node, connect):
+    for program in await connect(node.client_address):
+        for port, weight in (1, 65_535), *((port, 1) for port in range(2, 12)):
+            await program.call("enrol", program.name, port, weight)
+            assert await program.call("beat", program.name, port, "''") == ["true"], program
+        [heavy] = [one for one in await node.resolve(program.name) if one.weight > 1]
+        assert (heavy.port, heavy.metadata, heavy.is_permanent) == (1, {"port": "1"}, True), program
+        watches = [program.send("watch", program.name) for _ in range(4)]
+        await until(lambda watches=watches: all(watches))
+        assert sum(lists[0].words[0] == str(heavy) for lists in watches) >= 3, program  # each is so 99.98 % of the time
+        await program.call("beat", program.name, 1, "stuck")
+        assert [one.cause async for one in node.instances(program.name) if one.port == 1] == ["stuck"], program
+        assert await program.call("beat", program.name, 99, "''") == ["false"], program
+
+
+async def test_each_library_writes_flags_and_lists_through_the_voters(node, connect, monkeypatch):
+    programs = await connect(node.client_address)
+    for program in programs:
+        assert await program.call("flag", f"{program}/key", 7) == ["7"], program
+        assert await program.call("audit", f"{program}/") == [f"{program}/key"], program
+    monkeypatch.setattr(node.engine.store.marks, "outdated", {"old"})  # which only a linearizable listing minds
+    for program in programs:
+        assert (await program.attempt("audit", "any/")).words[0] == "INCOMPATIBLE_PROTOCOL", program
+
+
 async def test_each_library_rejects_the_bad_calls(node, connect):
     await node.kv.put("key", "old")
     for program in await connect(node.client_address):

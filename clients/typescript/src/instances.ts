@@ -38,8 +38,10 @@ export class InstanceList {
   list(): Instance[] {
     const all = [...this.#missing, ...this.#listed];
     this.#lots = new Map(all.map(([key]) => [key, this.#lots.get(key) ?? Math.random()]));
-    const rank = ([key, { zone }]: [string, Instance]) => (this.#ranks[zone] ?? 2 ** 32) + (this.#lots.get(key) ?? 0);
-    return all.sort((a, b) => rank(a) - rank(b)).map(([, instance]) => instance);
+    const rank = ([, { zone }]: [string, Instance]) => this.#ranks[zone] ?? 2 ** 32;
+    // With exponentially distributed lots, an instance comes first in proportion to its weight.
+    const lot = ([key, { weight }]: [string, Instance]) => -Math.log(1 - (this.#lots.get(key) ?? 0)) / (weight || 1);
+    return all.sort((a, b) => rank(a) - rank(b) || lot(a) - lot(b)).map(([, instance]) => instance);
   }
 
   apply(response: DiscoveryServiceWatchResponse): void {

@@ -15,6 +15,8 @@ export interface Entry {
   dot: Dot;
   /** When the value expires, in milliseconds as from `Date.now()`. */
   expiresAt: number | undefined;
+  /** The number that was written with the value, as in Consul. Absent if it is 0. */
+  flags?: bigint;
 }
 
 type ByKey<T> = Readonly<Record<string, T>> | ReadonlyMap<string, T>;
@@ -67,8 +69,9 @@ export function collectEntries<K extends string>(keys: readonly K[], found: Map<
   return entries as Record<K, Entry | undefined>;
 }
 
-export function decodeEntry({ key, value, dot, expireTime }: WireEntry): Entry {
-  return { key, value: decodeValue(value) ?? "", dot: dot as Dot, expiresAt: expireTime && timestampMs(expireTime) };
+export function decodeEntry({ key, value, dot, expireTime, flags }: WireEntry): Entry {
+  const expiresAt = expireTime && timestampMs(expireTime);
+  return { key, value: decodeValue(value) ?? "", dot: dot as Dot, expiresAt, ...(flags ? { flags } : {}) };
 }
 
 export function describePut(key: string, value: Value, options: { ttl?: number }) {

@@ -146,6 +146,18 @@ public class Contract {
       case "deposit": client.withCopies(Integer.parseInt(arguments.get(2))).put(name, arguments.get(1)); return "";
       case "copies": client.waitForCopies(ClusterServiceWaitForCopiesRequest.newBuilder().setNodes(Integer.parseInt(name)).setAllWrites(true).build()); return "";
       case "register": registrations.put(arguments.get(2), client.register(name, arguments.get(1), Integer.parseInt(arguments.get(2)))); return "";
+      case "enrol":
+        var lasting = Registration.newBuilder().setService(name).setPort(Integer.parseInt(arguments.get(1))).putMetadata("port", arguments.get(1));
+        lasting.setWeight(Integer.parseInt(arguments.get(2))).getCheckBuilder().getHeartbeatBuilder().setSeconds(3_600);
+        client.registerPermanently(lasting.build());
+        return "";
+      case "beat":
+        var beating = Registration.newBuilder().setService(name).setPort(Integer.parseInt(arguments.get(1)));
+        return String.valueOf(client.heartbeat(beating.build(), arguments.get(2)));
+      case "flag":
+        client.putWithFlags(name, io.gossip.v1.Value.newBuilder().setText("value").build(), Long.parseLong(arguments.get(1)));
+        return String.valueOf(client.getEntry(name).orElseThrow().getFlags());
+      case "audit": return String.join(" ", client.listLinearizable(name).map(Entry::getKey).toList());
       case "resolve": return listAddresses(client.resolve(name));
       case "watch": client.watchService(name, instances -> emit.accept(listAddresses(instances)), fail); return null;
       case "subscribe": client.subscribe(name, event -> emit.accept(event.getPayload().getText())); return null;

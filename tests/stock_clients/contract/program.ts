@@ -104,6 +104,21 @@ const verbs: Record<string, Verb> = {
   deposit: ([key, value, nodes], options) => client.withCopies({ nodes: Number(nodes) }).put(key, value, options).then(none),
   register: ([service, address, port]) =>
     client.register({ service, address, port: Number(port) }).then((made) => registrations.set(port, made)).then(none),
+  async enrol([service, port, weight], options) {
+    const check = { heartbeat: { seconds: 3_600n } };
+    await client.registerPermanently({ service, port: Number(port), metadata: { port }, weight: Number(weight), check }, options);
+    return [];
+  },
+  beat: async ([service, port, problem], options) => [await client.heartbeat({ service, port: Number(port) }, { ...options, problem })],
+  async flag([key, flags], options) {
+    await client.put(key, "value", { ...options, flags: BigInt(flags) });
+    return [(await client.getMany([key], options))[key]?.flags];
+  },
+  async audit([prefix], options) {
+    const keys = [];
+    for await (const { key } of client.list(prefix, { ...options, linearizable: true })) keys.push(key);
+    return keys;
+  },
   drain: ([, , port]) => registrations.get(port)!.drain({ wait: 0 }).then(none),
   close: async () => (client.close(), []),
   proceed: async ([key]) => (gates.get(key)!(), []),

@@ -16,6 +16,8 @@ import (
 	"sync/atomic"
 	"time"
 
+	"google.golang.org/protobuf/types/known/durationpb"
+
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
 	"github.com/gossip-grpc/gossip-grpc/go/gossip"
 )
@@ -137,6 +139,30 @@ func run(ctx context.Context, client *gossip.Client, verb string, arguments []st
 		return nil, err
 	case "register":
 		return nil, client.Register(forever, &gossip.Registration{Service: name, Address: arguments[1], Port: uint32(parse(arguments[2]))})
+	case "enrol":
+		_, err := client.RegisterPermanently(ctx, &gossip.Registration{
+			Service: name, Port: uint32(parse(arguments[1])), Metadata: map[string]string{"port": arguments[1]},
+			Weight: new(uint32(parse(arguments[2]))), Check: &gossipv1.Check{Heartbeat: durationpb.New(time.Hour)},
+		})
+		return nil, err
+	case "beat":
+		found, err := client.Heartbeat(ctx, &gossip.Registration{Service: name, Port: uint32(parse(arguments[1]))}, arguments[2])
+		return []string{fmt.Sprint(found)}, err
+	case "flag":
+		if err := client.Put(ctx, name, "value", gossip.WithFlags(uint64(parse(arguments[1])))); err != nil {
+			return nil, err
+		}
+		entries, err := client.GetMany(ctx, []string{name})
+		return []string{fmt.Sprint(entries[name].GetFlags())}, err
+	case "audit":
+		var keys []string
+		for entry, err := range client.Browse(ctx, name, gossip.BrowseOptions{Linearizable: true}) {
+			if err != nil {
+				return nil, err
+			}
+			keys = append(keys, entry.Key)
+		}
+		return keys, nil
 	case "resolve":
 		instances, err := client.Resolve(ctx, name)
 		return listAddresses(instances), err

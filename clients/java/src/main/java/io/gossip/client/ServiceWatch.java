@@ -12,12 +12,13 @@ import io.gossip.v1.SyncStatus;
 import io.grpc.Deadline;
 import java.time.Duration;
 import java.util.ArrayList;
-import java.util.Collections;
 import java.util.Comparator;
 import java.util.HashMap;
+import java.util.IdentityHashMap;
 import java.util.List;
 import java.util.Map;
 import java.util.Objects;
+import java.util.concurrent.ThreadLocalRandom;
 import java.util.function.Consumer;
 
 /**
@@ -55,7 +56,7 @@ public final class ServiceWatch extends ResumingStream {
   }
 
   /**
-   * Returns the latest list, nearest first, and equally near instances in random order. It is empty until the watch is ready.
+   * Returns the latest list, nearest first, and equally near instances in a random order by weight. It is empty until the watch is ready.
    *
    * @throws GossipException if the watch has ended because its token has lost the permission
    */
@@ -136,8 +137,10 @@ public final class ServiceWatch extends ResumingStream {
     if (!all.equals(published)) {
       published = all;
       var sorted = new ArrayList<>(all.values());
-      Collections.shuffle(sorted);
-      sorted.sort(Comparator.comparing(instance -> zoneRanks.getOrDefault(instance.getZone(), Integer.MAX_VALUE)));
+      // With exponentially distributed lots, an instance comes first in proportion to its weight.
+      var lots = new IdentityHashMap<Instance, Double>();
+      sorted.forEach(instance -> lots.put(instance, -Math.log(1 - ThreadLocalRandom.current().nextDouble()) / Math.max(instance.getWeight(), 1)));
+      sorted.sort(Comparator.<Instance>comparingInt(instance -> zoneRanks.getOrDefault(instance.getZone(), Integer.MAX_VALUE)).thenComparing(lots::get));
       instances = List.copyOf(sorted);
       listener.onChange();
       markReady();
