@@ -22,6 +22,7 @@ from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.web.calls import JsonCalls, send_error
 from gossip_grpc.node.web.comparison import ClusterComparison
+from gossip_grpc.node.web.consul.api import ConsulApi, adopt_token, is_consul_path
 from gossip_grpc.node.web.http import HttpExchange, HttpListener
 from gossip_grpc.node.web.metrics import Metrics
 from gossip_grpc.node.web.page import Overview, StaticFiles
@@ -75,6 +76,7 @@ class HttpPort:
         )
         self._metrics: Metrics | None = None
         self._calls: JsonCalls | None = None
+        self._consul: ConsulApi
         self._api_routes: dict[str, Callable[[HttpExchange], Awaitable[None]]] = {}
         self._files = StaticFiles()
         self._active_calls: set[asyncio.Task[Any]] = set()
@@ -102,6 +104,7 @@ class HttpPort:
         """Start serving the API and the metrics."""
         self._metrics = Metrics(node, methods, registry)
         self._calls = JsonCalls(methods, node.clients, self._listener.limits)
+        self._consul = ConsulApi(node, methods, self._calls)
         self._requires_key_token = _requires_transport_identity(node)
         clients = node.certificates.clients
         self._tokens = lambda: clients.current.tokens if clients else ()
@@ -125,6 +128,8 @@ class HttpPort:
         await self._listener.stop()
 
     async def _serve_request(self, exchange: HttpExchange) -> None:
+        if is_consul_path(exchange.path):
+            adopt_token(exchange)  # first, because the token also selects the client's turns
         if self._calls is None or exchange.path in _PROBES:
             await self._route_request(exchange)
         else:
@@ -140,7 +145,7 @@ class HttpPort:
         if exchange.headers.get("origin") in self._origins and await self._handle_cors(exchange):
             return
         path = exchange.path
-        if _METHOD.fullmatch(path):
+        if _METHOD.fullmatch(path) or is_consul_path(path):
             await self._handle_call(exchange)
             return
         allowed = _API_PATHS.get(path, ("GET", "HEAD"))
@@ -184,12 +189,14 @@ class HttpPort:
                 exchange, NotReadyError(f"the node {self._health().description}; retry, or use another node")
             )
             return
+        is_consul = is_consul_path(exchange.path)
+        reject = self._consul.reject if is_consul else self._calls.reject
         if self._requires_key_token and not self._has_key(exchange.headers):
             advice = (
                 "this node requires authentication: send a token as `authorization: Bearer TOKEN`. Use the output "
                 "of `gossip-grpc key token`; other tokens need --access-file"
             )
-            await self._calls.reject(exchange, LocalError(advice, reason=Reason.UNAUTHENTICATED))
+            await reject(exchange, LocalError(advice, reason=Reason.UNAUTHENTICATED))
             return
         origin = self._origin_of(exchange)
         if self._is_foreign(origin, exchange):
@@ -200,14 +207,16 @@ class HttpPort:
                 else "open the node's web UI by its IP address or as localhost"
             )
             advice = f"a web page of {origin[:200]} may not call this node; {remedy}, or add it to http_origins"
-            await self._calls.reject(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
+            await reject(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
             return
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - asyncio creates one per connection
         self._active_calls.add(task)
         guarded = self._api_routes.get(exchange.path)
         try:
-            if guarded is None:
+            if is_consul:
+                await self._consul.handle_request(exchange)
+            elif guarded is None:
                 await self._calls.handle_request(exchange)
             elif await self._calls.admit(exchange):
                 await guarded(exchange)
@@ -225,10 +234,11 @@ class HttpPort:
 
         Browsers send Origin with every POST, but not with a same-origin GET. On a loopback port any such GET may
         therefore come from a page, so its Host counts as the origin. Other local clients pass because they use the IP
-        address.
+        address. Consul's API returns keys to a GET, so there the same holds on any port for a browser's User-Agent.
         """
         headers = exchange.headers
-        asked_here = exchange.method != "POST" and addresses.parse(self.address).is_loopback
+        is_browser = is_consul_path(exchange.path) and headers.get("user-agent", "").startswith("Mozilla/")
+        asked_here = exchange.method != "POST" and (is_browser or addresses.parse(self.address).is_loopback)
         return headers.get("origin", f"http://{headers.get('host', '')}" if asked_here else "")
 
     def _is_foreign(self, origin: str, exchange: HttpExchange) -> bool:

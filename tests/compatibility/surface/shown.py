@@ -321,6 +321,8 @@ def _http(address: str, token: str) -> Iterator[str]:
     paths = ask("/nothing")[1].partition("see ")[2].strip().split(", ")
     yield from (f"http GET {path}: {ask(path)[0]}" for path in (*paths, "/sd/prometheus"))
     yield from _fields("json GET /sd/prometheus ", ask("/sd/prometheus")[1])
+    for path in ("/v1/agent/self", "/v1/catalog/datacenters", "/v1/session/list"):
+        yield f"http GET {path}: {ask(path)[0]}"
     yield from _fields("json POST, an error ", ask("/gossip.v1.KeyValueService/Get", '{"key": "nothing"}')[1])
 
     def metrics() -> list[Any]:

@@ -1,0 +1,148 @@
+"""The endpoints under `agent/` that manage the node's own instances, as permanent registrations."""
+
+from __future__ import annotations
+
+from typing import Any
+
+from gossip_grpc.errors import LocalError, NotFoundError
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Registration
+from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.web.consul import documents
+from gossip_grpc.node.web.consul.blocking import Query
+from gossip_grpc.node.web.consul.definitions import parse_body, parse_definition
+from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
+from gossip_grpc.node.web.consul.results import Result, build_list_result
+
+DEFAULT_REASON = "requested through Consul's API, without a reason"
+
+
+def query_services(request: ConsulRequest) -> Query:
+    async def read() -> Result:
+        found = await _list_own(request)
+        return build_list_result(request, {documents.id_of(one): documents.describe_service(one) for one in found})
+
+    return Query(read)
+
+
+async def register(request: ConsulRequest) -> Result:
+    registration, starts_passing = parse_definition(request.body)
+    if check_id := registration.metadata.get(documents.CHECK_ID):
+        owner = await _find_by_check(request, check_id)
+        if owner is not None and owner.id != registration.id:
+            raise LocalError(f"another instance at this node has the check ID {check_id[:80]!r}; use another ID")
+    asked = discovery_pb2.DiscoveryServiceRegisterRequest(registration=registration, is_permanent=True)
+    try:
+        response = await request.call("DiscoveryService/Register", asked)
+    except LocalError as error:
+        # The ID is checked last, so an invalid definition never removes the instance that it was to replace.
+        if error.field != "registration.id" or (former := await _find_by_local_id(request, registration.id)) is None:
+            raise
+        await _check_unclaimed(request, registration)
+        await _remove(request, former)
+        response = await request.call("DiscoveryService/Register", asked)
+    if starts_passing and response.instance.cause_code == instances.UNVERIFIED:
+        await _send_heartbeat(request, response.instance, "")
+    return Result()
+
+
+async def deregister(request: ConsulRequest) -> Result:
+    await _remove(request, await _find_by_id(request))
+    return Result()
+
+
+async def set_maintenance(request: ConsulRequest) -> Result:
+    if not request.read_text("enable"):
+        raise LocalError("enable is missing; set it to true or false", field="enable")
+    is_enabled, instance = request.read_flag("enable"), await _find_by_id(request)
+    if is_enabled:
+        reason = request.read_text("reason") or DEFAULT_REASON
+        asked = discovery_pb2.DiscoveryServiceStartMaintenanceRequest(**_identify(instance), reason=reason)
+        await request.call("DiscoveryService/StartMaintenance", asked)
+    else:
+        await _end_maintenance(request, instance)
+    return Result()
+
+
+async def pass_check(request: ConsulRequest) -> Result:
+    return await _report(request, "")
+
+
+async def fail_check(request: ConsulRequest) -> Result:
+    return await _report(request, request.read_text("note") or "reported as critical")
+
+
+async def update_check(request: ConsulRequest) -> Result:
+    update = parse_body(request.body, ("Status", "Output"))
+    status, output = update.read("Status", str), update.read("Output", str)
+    if status not in ("passing", "critical"):
+        raise unsupported_error(f"the status {status[:40]!r}", "report passing or critical")
+    return await _report(request, "" if status == "passing" else output or "reported as critical")
+
+
+async def _report(request: ConsulRequest, problem: str) -> Result:
+    instance = await _find_by_check(request, request.name)
+    if instance is None or not await _send_heartbeat(request, instance, problem):
+        raise NotFoundError(f"Unknown check ID {request.name[:300]!r}; call the node where it was registered")
+    return Result()
+
+
+async def _send_heartbeat(request: ConsulRequest, instance: Instance, problem: str) -> bool:
+    asked = discovery_pb2.DiscoveryServiceHeartbeatRequest(**_identify(instance), problem=problem)
+    return bool((await request.call("DiscoveryService/Heartbeat", asked)).found)
+
+
+async def _remove(request: ConsulRequest, instance: Instance) -> None:
+    scope = discovery_pb2.DEREGISTER_SCOPE_NODE
+    asked = discovery_pb2.DiscoveryServiceDeregisterScopedRequest(**_identify(instance), scope=scope)
+    response = await request.call("DiscoveryService/DeregisterScoped", asked)
+    if instance.maintenance.service and not response.listed_at:  # in Consul it ends with the registration
+        await _end_maintenance(request, instance)
+
+
+async def _end_maintenance(request: ConsulRequest, instance: Instance) -> None:
+    asked = discovery_pb2.DiscoveryServiceEndMaintenanceRequest(**_identify(instance))
+    await request.call("DiscoveryService/EndMaintenance", asked)
+
+
+async def _check_unclaimed(request: ConsulRequest, registration: Registration) -> None:
+    """Raise LocalError if a registration's service, address and port belong to another ID."""
+    address = registration.address and instances.check_host(registration.address)
+    for one in await _list_own(request, registration.service):
+        if one.port == registration.port and address in ("", one.address) and one.id not in ("", registration.id):
+            raise LocalError(f"this service, address and port already have the ID {one.id!r}; deregister that first")
+
+
+def _identify(instance: Instance) -> dict[str, Any]:
+    return {"service": instance.service, "address": instance.address, "port": instance.port}
+
+
+async def _find_by_id(request: ConsulRequest) -> Instance:
+    found = await _find_by_local_id(request, request.name)
+    if found is None:  # a native registration may have no ID of its own
+        found = next((one for one in await _list_own(request) if documents.id_of(one) == request.name), None)
+    if found is None:
+        raise NotFoundError(f"Unknown service ID {request.name[:300]!r}; call the node where it was registered")
+    return found
+
+
+async def _find_by_check(request: ConsulRequest, check_id: str) -> Instance | None:
+    """Only a check ID that a client has chosen needs a search."""
+    found = await _find_by_local_id(request, check_id.removeprefix(documents.CHECK_ID_PREFIX))
+    if found is not None and documents.check_id_of(found) == check_id:
+        return found
+    return next((one for one in await _list_own(request) if documents.check_id_of(one) == check_id), None)
+
+
+async def _find_by_local_id(request: ConsulRequest, local_id: str) -> Instance | None:
+    if not local_id:  # it would select all
+        return None
+    page = await request.call("DiscoveryService/List", discovery_pb2.DiscoveryServiceListRequest(local_id=local_id))
+    return next((one for one in page.instances if not one.is_foreign), None)
+
+
+async def _list_own(request: ConsulRequest, service: str = "") -> list[Instance]:
+    pages = await request.list_pages(
+        "DiscoveryService/List", discovery_pb2.DiscoveryServiceListRequest(service=service)
+    )
+    return [one for page in pages for one in page.instances if one.node_id == request.node.config.node_id]

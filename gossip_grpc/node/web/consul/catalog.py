@@ -1,0 +1,120 @@
+"""The endpoints under `catalog/` and `health/`. They are read from the node's own replica."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from gossip_grpc.errors import LocalError, NotReadyError
+from gossip_grpc.gen.gossip.v1 import cluster_pb2, discovery_pb2
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
+from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.completeness import assess_list
+from gossip_grpc.node.web.consul import documents
+from gossip_grpc.node.web.consul.blocking import Query, check_synced, follow_keys, follow_members
+from gossip_grpc.node.web.consul.documents import Document
+from gossip_grpc.node.web.consul.nodes import find_member
+from gossip_grpc.node.web.consul.requests import ConsulRequest
+from gossip_grpc.node.web.consul.results import Result, build_list_result
+
+_STATES = ("any", "passing", "warning", "critical")
+
+_LISTED_STATUSES = (cluster_pb2.MEMBER_STATUS_ALIVE, cluster_pb2.MEMBER_STATUS_SUSPECT, cluster_pb2.MEMBER_STATUS_DEAD)
+
+
+def query_nodes(request: ConsulRequest) -> Query:
+    async def read() -> Result:
+        check_synced(request, needs_majority=not request.read_flag("stale"))
+        asked = cluster_pb2.ClusterServiceListMembersRequest(statuses=_LISTED_STATUSES)
+        members = (
+            one for page in await request.list_pages("ClusterService/ListMembers", asked) for one in page.members
+        )
+        return build_list_result(request, [documents.describe_node(one, request.datacenter) for one in members])
+
+    return Query(read, partial(follow_members, request))
+
+
+def query_services(request: ConsulRequest) -> Query:
+    def describe(found: list[Instance]) -> Document:
+        tags: dict[str, set[str]] = {}
+        for instance in found:
+            tags.setdefault(instance.service, set()).update(instance.tags)
+        return {name: sorted(tags[name]) for name in sorted(tags)}
+
+    return _query_instances(request, "", describe)
+
+
+def query_service(request: ConsulRequest) -> Query:
+    def describe(found: list[Instance]) -> list[Document]:
+        nodes = _describe_nodes(request, found)
+        return [_flatten(nodes[one.node_id], documents.describe_service(one)) for one in found]
+
+    return _query_instances(request, instances.check_service(request.name), describe)
+
+
+def query_health(request: ConsulRequest) -> Query:
+    def describe(found: list[Instance]) -> list[Document]:
+        nodes = _describe_nodes(request, found)
+        return [
+            {
+                "Node": nodes[one.node_id],
+                "Service": documents.describe_service(one),
+                "Checks": [documents.describe_check(one)],
+            }
+            for one in found
+        ]
+
+    return _query_instances(request, instances.check_service(request.name), describe)
+
+
+def query_checks(request: ConsulRequest) -> Query:
+    service = instances.check_service(request.name)
+    return _query_instances(request, service, lambda found: list(map(documents.describe_check, found)))
+
+
+def query_state(request: ConsulRequest) -> Query:
+    if request.name not in _STATES:
+        raise LocalError(f"the state is {request.name[:40]!r}; expected one of {', '.join(_STATES)}")
+
+    def describe(found: list[Instance]) -> list[Document]:
+        return [documents.describe_check(one) for one in found if request.name in ("any", documents.status_of(one))]
+
+    return _query_instances(request, "", describe)
+
+
+def _query_instances(request: ConsulRequest, service: str, describe: Callable[[list[Instance]], object]) -> Query:
+    """Return the query of one service, or of all if the name is empty."""
+    tags, only_passing = frozenset(request.read_texts("tag")), request.read_flag("passing")
+
+    async def read() -> Result:
+        check_synced(request, needs_majority=not request.read_flag("stale"))
+        asked = discovery_pb2.DiscoveryServiceListRequest(service=service)
+        pages = await request.list_pages("DiscoveryService/List", asked)
+        found = [
+            one
+            for page in pages
+            for one in page.instances
+            if not one.is_foreign and instances.is_selected(one, tags, include_unhealthy=not only_passing)
+        ]
+        # After its own restart, a node lists instances as unhealthy only because it has not checked them yet.
+        is_unchecked = only_passing and not found and _has_returning_instances(request, service, tags)
+        if is_unchecked or any(page.is_incomplete for page in pages):
+            raise NotReadyError("nodes have only just started, so running instances may be missing; retry shortly")
+        return build_list_result(request, describe(found))
+
+    return Query(read, partial(follow_keys, request, (instances.prefix_of(service),)))
+
+
+def _has_returning_instances(request: ConsulRequest, service: str, tags: frozenset[str]) -> bool:
+    return assess_list(request.node.engine, service, lambda one: tags.issubset(one.tags)).returning > 0
+
+
+def _describe_nodes(request: ConsulRequest, found: list[Instance]) -> dict[str, Document]:
+    names = {instance.node_id for instance in found}
+    return {name: documents.describe_node(find_member(request, name), request.datacenter) for name in names}
+
+
+def _flatten(node: Document, service: Document) -> Document:
+    """Return an entry of `catalog/service`, which has the fields of both under other names."""
+    renamed = {"ServiceName" if name == "Service" else f"Service{name}": value for name, value in service.items()}
+    return {"NodeMeta" if name == "Meta" else name: value for name, value in node.items()} | renamed

@@ -1,0 +1,148 @@
+"""The endpoint `kv/`. Every write goes through the voters, so that `cas` is ordered against all of them."""
+
+from __future__ import annotations
+
+import base64
+from dataclasses import replace
+from functools import partial
+from http import HTTPStatus
+from typing import Any
+
+from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_KEYS
+from gossip_grpc.errors import LocalError, Reason
+from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
+from gossip_grpc.node.web.consul.blocking import Query, check_synced, follow_keys
+from gossip_grpc.node.web.consul.documents import Document
+from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
+from gossip_grpc.node.web.consul.results import (
+    TEXT,
+    Result,
+    build_list_result,
+    encode_json,
+    index_of_absent_key,
+    version_of,
+)
+from gossip_grpc.process.security.access import Data
+
+
+def query_keys(request: ConsulRequest) -> Query:
+    is_list = request.read_flag("keys") or request.read_flag("recurse")
+    if is_list and request.read_flag("raw"):
+        raise LocalError("raw returns the value of one key; omit it, or omit keys and recurse", field="raw")
+    if request.has("separator") and not request.read_flag("keys"):
+        raise LocalError("separator applies only to a list of names; add keys, or omit it", field="separator")
+    read, followed = partial(_read_list if is_list else _read_key, request), (request.name,)
+    follow = partial(follow_keys, request, followed if is_list else (), () if is_list else followed)
+    if request.read_flag("stale"):
+        return Query(partial(read, is_linearizable=False), follow)
+    return Query(partial(read, is_linearizable=True), follow, partial(read, is_linearizable=False))
+
+
+async def put_key(request: ConsulRequest) -> Result:
+    try:
+        value = common_pb2.Value(text=request.body.decode())
+    except UnicodeDecodeError:
+        value = common_pb2.Value(data=request.body)
+    put = kv_pb2.ApplyPut(key=request.name, value=value, flags=request.read_number("flags"))
+    change = kv_pb2.KeyValueServiceApplyRequest(puts=[put])
+    if version := request.read_number("cas"):
+        entry = await _find_entry(request, is_linearizable=True)
+        if entry is None or version_of(entry.clock) != version:
+            return _encode_outcome(request, is_done=False)
+        change.conditions.add(key=request.name, dot=entry.dot)
+    elif request.has("cas"):
+        change.conditions.add(key=request.name, absent=True)
+    return await _apply(request, change)
+
+
+async def delete_keys(request: ConsulRequest) -> Result:
+    if request.read_flag("recurse"):
+        return await _delete_prefix(request)
+    change = kv_pb2.KeyValueServiceApplyRequest(deletes=[request.name])
+    if request.has("cas"):
+        version, entry = request.read_number("cas"), await _find_entry(request, is_linearizable=True)
+        if entry is None:  # Consul reports success
+            change.conditions.add(key=request.name, absent=True)
+        elif version_of(entry.clock) == version:
+            change.conditions.add(key=request.name, dot=entry.dot)
+        else:
+            return _encode_outcome(request, is_done=False)
+    return await _apply(request, change)
+
+
+async def _delete_prefix(request: ConsulRequest) -> Result:
+    prefix = request.name
+    if request.has("cas"):
+        raise LocalError("cas and recurse exclude each other; omit one of the two", field="cas")
+    if request.node.guard.find_readable(request.caller, Data.KV, prefix) != (prefix,):
+        raise LocalError(
+            "the caller may read only some keys with this prefix, so others could remain; use a longer prefix",
+            reason=Reason.PERMISSION_DENIED,
+        )
+    asked = kv_pb2.KeyValueServiceListRequest(
+        prefix=prefix, page_size=MAX_ATOMIC_KEYS, keys_only=True, linearizable=True
+    )
+    page = await request.call("KeyValueService/List", asked)
+    if page.next_page_token:
+        raise unsupported_error(f"deleting more than {MAX_ATOMIC_KEYS} keys at once", "use longer prefixes")
+    if not page.entries:
+        return _encode_outcome(request, is_done=True)
+    return await _apply(request, kv_pb2.KeyValueServiceApplyRequest(deletes=[entry.key for entry in page.entries]))
+
+
+async def _apply(request: ConsulRequest, change: kv_pb2.KeyValueServiceApplyRequest) -> Result:
+    change.return_conflict = bool(change.conditions)
+    response = await request.call("KeyValueService/Apply", change)
+    return _encode_outcome(request, is_done=not response.HasField("conflict"))
+
+
+def _encode_outcome(request: ConsulRequest, *, is_done: bool) -> Result:
+    return Result(encode_json(request, is_done))
+
+
+async def _find_entry(request: ConsulRequest, *, is_linearizable: bool) -> Any:
+    asked = kv_pb2.KeyValueServiceGetManyRequest(keys=[request.name], linearizable=is_linearizable)
+    return next(iter((await request.call("KeyValueService/GetMany", asked)).entries), None)
+
+
+async def _read_key(request: ConsulRequest, *, is_linearizable: bool) -> Result:
+    check_synced(request)
+    if (entry := await _find_entry(request, is_linearizable=is_linearizable)) is None:
+        result = Result(index=index_of_absent_key(request), status=HTTPStatus.NOT_FOUND, media=TEXT)
+    elif request.read_flag("raw"):
+        result = Result(_bytes_of(entry), version_of(entry.clock), media=TEXT)
+    else:
+        result = Result(encode_json(request, [_describe_entry(entry)]), version_of(entry.clock))
+    return replace(result, is_confirmed=is_linearizable)
+
+
+async def _read_list(request: ConsulRequest, *, is_linearizable: bool) -> Result:
+    check_synced(request)
+    only_names = request.read_flag("keys")
+    asked = kv_pb2.KeyValueServiceListRequest(
+        prefix=request.name,
+        separator=request.read_text("separator"),
+        keys_only=only_names,
+        linearizable=is_linearizable,
+    )
+    entries = (entry for page in await request.list_pages("KeyValueService/List", asked) for entry in page.entries)
+    found = [entry.key if only_names else _describe_entry(entry) for entry in entries]
+    result = replace(build_list_result(request, found), is_confirmed=is_linearizable)
+    if found or (only_names and not request.name):  # in Consul, the root folder always exists
+        return result
+    return replace(result, body=b"", status=HTTPStatus.NOT_FOUND, media=TEXT)
+
+
+def _bytes_of(entry: kv_pb2.Entry) -> bytes:
+    return entry.value.data or entry.value.text.encode()
+
+
+def _describe_entry(entry: kv_pb2.Entry) -> Document:
+    return {
+        "Key": entry.key,
+        "Value": base64.b64encode(_bytes_of(entry)).decode() or None,
+        "Flags": entry.flags,
+        "LockIndex": 0,
+        "CreateIndex": version_of(entry.clock),
+        "ModifyIndex": version_of(entry.clock),
+    }

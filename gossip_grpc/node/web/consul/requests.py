@@ -1,0 +1,141 @@
+"""One request to Consul's API: its parameters, and the native calls that are made on its caller's behalf."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import AsyncGenerator, Collection
+from typing import Any
+from urllib.parse import parse_qs, unquote
+
+from gossip_grpc.common import parsing
+from gossip_grpc.core.model.limits import MAX_PAGE, UINT64_MAX
+from gossip_grpc.errors import LimitError, LocalError, Reason
+from gossip_grpc.node.response_budget import require_room
+from gossip_grpc.node.server.methods import MethodTable
+from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.web.calls import HttpCaller
+from gossip_grpc.node.web.http import HttpExchange
+
+MAX_LISTING_BYTES = 8 << 20
+"""The native pages of one listing. Consul's API has no pages, so a response holds all of them."""
+
+_COMMON_PARAMETERS = frozenset({"dc", "pretty", "wait"})
+"""Go's client adds a configured `dc` and `wait` to every request. Without `index`, `wait` has no meaning."""
+
+_UNSET_IF_EMPTY = frozenset({"dc", "filter", "index", "near", "ns", "partition", "peer", "separator", "token", "wait"})
+
+_BOOLEANS = {"": True, "1": True, "t": True, "true": True, "0": False, "f": False, "false": False}
+
+
+def unsupported_error(subject: str, remedy: str = "see docs/consul.md for what is served") -> LocalError:
+    """Return the error for a feature of Consul that a node lacks."""
+    return LocalError(f"{subject} is not supported, so nothing was done; {remedy}", reason=Reason.NOT_IMPLEMENTED)
+
+
+def parse_seconds(text: str, name: str) -> float:
+    """Parse a duration such as `1m30s`, or raise LocalError."""
+    try:
+        seconds = parsing.parse_duration(text)
+    except ValueError, OverflowError:
+        seconds = math.nan
+    if not 0 <= seconds < math.inf:
+        raise LocalError(f"{name} is {text[:40]!r}; expected a duration such as 10s", field=name)
+    return seconds
+
+
+class ConsulRequest:
+    """A request whose caller is authenticated. Each native call checks the caller's permissions.
+
+    Args:
+        name: the rest of the path after the endpoint, still percent-encoded.
+        parameters: those that the endpoint honours.
+
+    Attributes:
+        name: the key, service, or ID in the path.
+        datacenter: the cluster's name, or Consul's default for a cluster with the default name.
+
+    Raises:
+        LocalError: the request is malformed, or asks for something that the endpoint cannot honour.
+    """
+
+    def __init__(
+        self, node: RunningNode, methods: MethodTable, exchange: HttpExchange, name: str, parameters: Collection[str]
+    ) -> None:
+        self.node = node
+        self.caller = HttpCaller(exchange)
+        self.path = exchange.path
+        self.body = b""
+        self.datacenter = "dc1" if node.config.cluster == "default" else node.config.cluster
+        self._methods = methods
+        try:
+            self.name = unquote(name, errors="strict")
+            given = parse_qs(exchange.query, keep_blank_values=True, errors="strict")
+        except UnicodeDecodeError:
+            raise LocalError("the URL has percent-encoded bytes that are not UTF-8") from None
+        self._parameters = {key: values for key, values in given.items() if any(values) or key not in _UNSET_IF_EMPTY}
+        self._check_parameters(parameters)
+        for header in ("x-consul-namespace", "x-consul-partition", "content-encoding"):
+            if exchange.headers.get(header, "") not in ("", "identity"):
+                raise unsupported_error(f"the header {header}")
+
+    def _check_parameters(self, known: Collection[str]) -> None:
+        if self.has("token"):
+            raise unsupported_error("a token in the URL", "send it in the header X-Consul-Token")
+        for name, values in self._parameters.items():
+            if name not in known and name not in _COMMON_PARAMETERS:
+                raise unsupported_error(f"the parameter {name[:80]!r} of this endpoint")
+            if len(set(values)) > 1 and name != "tag":
+                raise LocalError(f"the parameter {name} has several values; give one", field=name)
+        if (asked := self.read_text("dc") or self.datacenter) != self.datacenter:
+            raise LocalError(f"dc is {asked[:80]!r}, but the only datacenter is {self.datacenter!r}", field="dc")
+        if self.read_flag("stale") and self.read_flag("consistent"):
+            raise LocalError("stale and consistent exclude each other; omit one of the two", field="stale")
+        self.is_pretty = self.read_flag("pretty")
+
+    def has(self, name: str) -> bool:
+        return name in self._parameters
+
+    def read_texts(self, name: str) -> list[str]:
+        return self._parameters.get(name, [])
+
+    def read_text(self, name: str) -> str:
+        return self._parameters.get(name, [""])[0]
+
+    def read_flag(self, name: str) -> bool:
+        """A flag without a value, as in `?recurse`, is true."""
+        if (found := _BOOLEANS.get((text := self.read_text(name)).lower())) is None:
+            raise LocalError(f"{name} is {text[:40]!r}; expected true, false or no value", field=name)
+        return found and self.has(name)
+
+    def read_number(self, name: str) -> int:
+        """Return an unsigned 64-bit number; 0 if it is absent."""
+        text = self.read_text(name) if self.has(name) else "0"
+        if not (text.isascii() and text.isdecimal() and len(text) <= 20 and int(text) <= UINT64_MAX):
+            raise LocalError(f"{name} is {text[:40]!r}; expected an integer from 0 to {UINT64_MAX}", field=name)
+        return int(text)
+
+    async def call(self, method: str, request: Any) -> Any:
+        """Call a method such as `KeyValueService/Apply`."""
+        return await self._methods.handle_unary(f"/gossip.v1.{method}", request, self.caller)
+
+    def open_stream(self, method: str, request: Any) -> AsyncGenerator[Any]:
+        return self._methods.handle_stream(f"/gossip.v1.{method}", request, self.caller)
+
+    async def list_pages(self, method: str, request: Any) -> list[Any]:
+        """Return all pages of a listing.
+
+        Raises:
+            LimitError: they are too large for one response.
+        """
+        pages, size, request.page_size = [], 0, MAX_PAGE
+        while True:
+            pages.append(page := await self.call(method, request))
+            if (size := size + page.ByteSize()) > MAX_LISTING_BYTES:
+                raise LimitError(
+                    f"the result has more than {MAX_LISTING_BYTES >> 20} MiB; ask for a longer prefix, or one service",
+                    reason=Reason.MESSAGE_LIMIT,
+                )
+            require_room(size)
+            request.page_token = page.next_page_token
+            if not request.page_token:
+                return pages

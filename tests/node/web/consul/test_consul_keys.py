@@ -1,0 +1,120 @@
+"""Keys through Consul's API."""
+
+from __future__ import annotations
+
+import asyncio
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.node.web.consul import requests
+from tests.node.server.test_copies import cut_off, heal
+from tests.node.web.consul.calls import block, get, put, send, wait_for
+from tests.support.nodes import cluster, until
+
+
+async def test_a_key_keeps_its_bytes_and_flags_and_is_a_native_key(node: Node) -> None:
+    assert await put(node, "kv/a%20b/%C3%A9?flags=18446744073709551615", b"\xff\x00") is True
+    reply = await get(node, "kv/a%20b/%C3%A9")
+    indexes = {"LockIndex": 0, "CreateIndex": reply.version, "ModifyIndex": reply.version}
+    assert reply.document == [{"Key": "a b/é", "Value": "/wA=", "Flags": 2**64 - 1, **indexes}]
+    assert reply.version < 2**53
+    await put(node, "kv/page", b"<script>")
+    assert (await node.kv.get("page")).value == "<script>"
+    raw = await get(node, "kv/page?raw")
+    assert (raw.body, raw.headers["x-content-type-options"]) == (b"<script>", "nosniff")
+    await put(node, "kv/empty")
+    assert (await get(node, "kv/empty")).document[0]["Value"] is None
+
+
+@pytest.mark.parametrize("path", ["kv/a", "kv/a?recurse", "kv/a?keys&stale"])
+async def test_an_absent_key_has_an_index_too(node: Node, path: str) -> None:
+    reply = await get(node, path)
+    assert (reply.status, reply.body, reply.headers["x-consul-knownleader"]) == (404, b"", "true")
+    assert (reply.version > 0, reply.headers["x-consul-lastcontact"]) == (True, "0")
+
+
+async def test_a_prefix_is_listed_over_several_pages_and_deleted(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(requests, "MAX_PAGE", 2)
+    assert (await get(node, "kv/?keys")).document == []
+    for key in ("a/1", "a/b/2", "a/b/3", "c"):
+        await put(node, f"kv/{key}", b"v" * 3000)
+    assert [one["Key"] for one in (await get(node, "kv/a/?recurse")).document] == ["a/1", "a/b/2", "a/b/3"]
+    assert (await get(node, "kv/a/?keys&separator=/")).document == ["a/1", "a/b/"]
+    monkeypatch.setattr(requests, "MAX_LISTING_BYTES", 10_000)
+    assert (await get(node, "kv/?recurse")).status == 413
+    assert (await send(node, "DELETE", "kv/a/?recurse")).document is True
+    assert (await get(node, "kv/?keys")).document == ["c"]
+    assert node.running.clients.responses.used == 0
+
+
+async def test_a_delete_of_too_many_keys_deletes_none(node: Node) -> None:
+    await node.kv.put_many({f"a/{number}": "v" for number in range(101)})
+    assert (await send(node, "DELETE", "kv/a/?recurse")).status == 501
+    assert len((await get(node, "kv/a/?keys")).document) == 101
+    await send(node, "DELETE", "kv/a/0")
+    assert (await send(node, "DELETE", "kv/a/?recurse")).document is True
+    assert (await get(node, "kv/a/?keys")).status == 404
+
+
+async def test_cas_needs_the_current_index(node: Node) -> None:
+    assert [await put(node, "kv/a?cas=0", value) for value in (b"1", b"2")] == [True, False]
+    first = (await get(node, "kv/a")).version
+    assert [await put(node, f"kv/a?cas={first}", value) for value in (b"3", b"4")] == [True, False]
+    for outdated in (0, first):
+        assert (await send(node, "DELETE", f"kv/a?cas={outdated}")).document is False
+    last = await get(node, "kv/a?raw")
+    assert (last.body, (await send(node, "DELETE", f"kv/a?cas={last.version}")).document) == (b"3", True)
+    assert await put(node, f"kv/a?cas={last.version}", b"5") is False
+
+
+async def test_concurrent_increments_at_several_nodes_lose_none() -> None:
+    async def increment(node: Node) -> None:
+        while True:
+            last = await get(node, "kv/count?raw")
+            if await put(node, f"kv/count?cas={last.version}", last.document + 1):
+                return
+
+    async with cluster(3, has_voters=True) as nodes:
+        await put(nodes[0], "kv/count", 0)
+        await asyncio.gather(*map(increment, nodes * 2))
+        assert (await get(nodes[2], "kv/count?raw")).document == 6
+
+
+@pytest.mark.parametrize("path", ["kv/a?", "kv/a?stale&", "kv/a?recurse&"])
+async def test_a_query_follows_a_key_through_its_life(node: Node, path: str) -> None:
+    last = await get(node, path)
+    for method, status in (("PUT", 200), ("PUT", 200), ("DELETE", 404)):
+        waiting = await block(node, path, last)
+        await put(node, "kv/other", b"v")
+        await send(node, method, "kv/a", b"same")
+        reply = await waiting
+        assert (reply.status, reply.version > last.version) == (status, True)
+        last = reply
+
+
+async def test_a_query_gets_a_plain_write_that_reaches_the_deciding_member_later() -> None:
+    async with cluster(3, has_voters=True) as nodes:
+        deciding = (await nodes[0].status()).deciding_member
+        node = next(one for one in nodes if one.config.node_id != deciding)
+        for value in "123":
+            waiting = await block(node, "kv/a?raw&", await get(node, "kv/a"))
+            await node.kv.put("a", value)
+            assert (await waiting).body == value.encode()
+
+
+async def test_a_minority_serves_only_stale_reads_and_its_query_continues_after_the_partition() -> None:
+    async with cluster(3, has_voters=True) as (one, other, alone):
+        await put(alone, "kv/a", b"old")
+        await cut_off(alone, one, other)
+        await until(lambda: not alone.engine.sync_state.has_majority)
+        await wait_for(one, "kv/a")
+        await put(one, "kv/a", b"new")
+        for method, path in (("GET", "kv/a"), ("GET", "kv/?recurse"), ("PUT", "kv/b"), ("DELETE", "kv/a")):
+            assert (await send(alone, method, path)).status == 500
+        stale = await get(alone, "kv/a?raw&stale")
+        assert (stale.body, stale.headers["x-consul-knownleader"]) == (b"old", "false")
+        assert int(stale.headers["x-consul-lastcontact"]) > 0
+        waiting = await block(alone, "kv/a?raw&stale&", stale)
+        heal(one, other, alone)
+        assert (await waiting).body == b"new"

@@ -1,0 +1,146 @@
+"""What holds for all of Consul's API: honest errors, blocking, tokens, origins and limits."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.node.web import connection_limits
+from gossip_grpc.process.security.access import Role, format_entry, new_token
+from gossip_grpc.process.security.cluster_key import new_key
+from tests.node.web.consul.calls import block, get, put, register, send
+from tests.node.web.test_http import ask, connect
+from tests.support.nodes import config, until
+from tests.support.ports import closed_port
+
+
+async def test_what_cannot_be_honoured_is_rejected_and_never_looks_like_an_absent_key(node: Node) -> None:
+    expected = {
+        "GET health/service/web?filter=Service.Port%3D%3D1": 501,
+        "GET health/service/web?node-meta=rack:9": 501,
+        "GET health/service/web?consistent": 501,
+        "GET health/service/web?dc=elsewhere": 400,
+        "GET health/service/web?passing=perhaps": 400,
+        "GET health/service/": 400,
+        "GET health/state/fine": 400,
+        "GET health/connect/web": 501,
+        "GET agent/services?index=1": 501,
+        "GET kv/a?token=secret": 501,
+        "GET kv/a?index=-1": 400,
+        "GET kv/a?index=1&wait=-1s": 400,
+        "GET kv/a?stale&consistent": 400,
+        "GET kv/a?recurse&separator=/": 400,
+        "GET kv/%ff": 400,
+        "GET kv/": 400,
+        "PUT kv/a?acquire=1": 501,
+        "PUT kv/a?cas=": 400,
+        "PUT kv/a?cas=0&cas=2": 400,
+        "PUT kv/%00a": 400,
+        "PUT session/create": 501,
+        "PUT txn": 501,
+        "PUT agent/service/register": 400,
+        "POST kv/a": 405,
+    }
+    assert {line: (await send(node, *line.split())).status for line in expected} == expected
+    assert (await get(node, "kv/a", x_consul_namespace="team")).status == 501
+    assert (await get(node, "kv/?keys&dc=&token=&wait=5s", x_consul_token="")).document == []
+
+
+async def test_a_value_above_the_limit_is_rejected() -> None:
+    async with Node(config(max_value_bytes=1024)) as node:
+        await node.wait_ready()
+        assert [(await send(node, "PUT", "kv/a", b"v" * size)).status for size in (1024, 1025)] == [200, 413]
+
+
+async def test_a_node_that_has_given_up_on_its_seeds_gives_no_empty_result() -> None:
+    async with Node(config(join=(closed_port(),), bootstrap_window=0.1, bootstrap_alone="on")) as node:
+        await node.wait_ready()
+        for path in ("catalog/services", "catalog/nodes", "health/service/web", "kv/a"):
+            assert (await get(node, f"{path}?stale")).status == 500
+        assert (await get(node, "kv/a?recurse&stale")).status == 500
+
+
+async def test_a_query_reads_nothing_while_other_data_changes_and_keeps_its_index(node: Node) -> None:
+    methods = node._http._consul._methods  # noqa: SLF001  it counts the native calls
+    last = await get(node, "health/service/web")
+    waiting = await block(node, "health/service/web?", last)
+    await get(node, "status/leader")
+    reads = methods.calls["/gossip.v1.DiscoveryService/List"]
+    await register(node, "db")
+    await put(node, "kv/web", b"v")
+    began = asyncio.get_running_loop().time()
+    idle = await get(node, "kv/a?index=1&wait=300ms")
+    assert (idle.status, idle.version, asyncio.get_running_loop().time() - began >= 0.29) == (404, 1, True)
+    assert methods.calls["/gossip.v1.DiscoveryService/List"] == reads
+    assert (await get(node, f"health/service/web?index={last.version}&wait=1ms")).version == last.version
+    await register(node)
+    assert len((await waiting).document) == 1
+
+
+async def test_a_change_that_leaves_the_result_as_it_is_ends_no_query(node: Node) -> None:
+    waiting = await block(node, "health/service/web?tag=v2&", await get(node, "health/service/web?tag=v2"))
+    await register(node, port=1, ID="old")
+    await get(node, "kv/a?index=1&wait=200ms")
+    await register(node, port=2, ID="new", Tags=["v2"])
+    assert [one["Service"]["ID"] for one in (await waiting).document] == ["new"]
+
+
+async def test_queries_share_the_limit_of_long_calls_and_end_with_their_clients(
+    monkeypatch: pytest.MonkeyPatch,
+) -> None:
+    monkeypatch.setattr(connection_limits, "current_file_limit", lambda: 28)
+    async with Node(config()) as node:
+        await node.wait_ready()
+        connections = [await connect(node.http_address) for _ in range(16)]
+        for _, writer in connections:
+            writer.write(b"GET /v1/kv/a?index=1&stale HTTP/1.1\r\nhost: localhost\r\n\r\n")
+        await until(lambda: node.running.watchers.count == 16)
+        assert [(await get(node, path)).status for path in ("kv/a?index=1", "kv/a")] == [429, 404]
+        assert (await ask(node.http_address, "/livez")).status == 200
+        for _, writer in connections:
+            writer.close()
+        await until(lambda: node.running.watchers.count == 0)
+
+
+async def test_a_token_has_its_native_permissions(tmp_path: Path) -> None:
+    access, reader, writer = tmp_path / "access.toml", new_token(), new_token()
+    rights = {"prefixes": ["app/", "web"]}
+    access.write_text(format_entry("r", reader, Role.READ, rights) + format_entry("w", writer, Role.WRITE, rights))
+    async with Node(config(access_file=str(access))) as node:
+        await node.wait_ready()
+        await node.kv.put("secret", "v")
+        for token in ("", "wrong"):
+            for path in ("agent/self", "status/leader", "catalog/nodes", "kv/app/a"):
+                assert (await get(node, path, x_consul_token=token)).status == 403
+        for path, body in (("kv/app/a", b"v"), ("agent/service/register", {"Name": "web", "Port": 1})):
+            found = [(await send(node, "PUT", path, body, x_consul_token=one)).status for one in (reader, writer)]
+            assert found == [403, 200]
+        assert (await get(node, "kv/?keys", authorization=f"Bearer {reader}", x_consul_token="")).document == ["app/a"]
+        for method, path in (("GET", "kv/secret"), ("GET", "health/service/db"), ("DELETE", "kv/?recurse")):
+            assert (await send(node, method, path, x_consul_token=writer)).status == 403
+        assert (await send(node, "PUT", "agent/service/deregister/web", x_consul_token=reader)).status == 403
+
+
+@pytest.mark.real
+async def test_a_node_with_a_cluster_key_needs_its_token(tmp_path: Path) -> None:
+    (key := tmp_path / "cluster.key").touch(0o600)
+    key.write_text(new_key())
+    async with Node(config(cluster_key_file=str(key))) as node:
+        await node.wait_ready()
+        token = node.running.certificates.clients.current.tokens[0]
+        assert [(await get(node, "agent/self", x_consul_token=one)).status for one in ("wrong", token)] == [403, 200]
+
+
+async def test_a_foreign_web_page_neither_reads_nor_writes(node: Node) -> None:
+    assert (await send(node, "PUT", "kv/a", b"v", origin="http://page.test")).status == 403
+    assert (await get(node, "kv/a", host="page.test")).status == 403
+    assert (await get(node, "kv/a")).status == 404
+
+
+async def test_a_port_for_other_machines_accepts_any_host_name_except_from_a_browser(node: Node) -> None:
+    node._http.address = "192.0.2.1:8500"  # noqa: SLF001  the socket stays on loopback
+    agents = ("Go-http-client/1.1", "Mozilla/5.0")
+    assert [(await get(node, "kv/a", host="name.test", user_agent=one)).status for one in agents] == [404, 403]

@@ -1,0 +1,199 @@
+"""Registrations, the catalog and health through Consul's API."""
+
+from __future__ import annotations
+
+import asyncio
+from pathlib import Path
+
+import pytest
+
+from gossip_grpc import Node
+from gossip_grpc.errors import LocalError
+from gossip_grpc.node.web.consul.definitions import parse_definition
+from tests.node.server.test_copies import cut_off
+from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
+from tests.support.nodes import cluster, config, until
+
+
+async def test_a_definition_comes_back_in_every_listing(node: Node) -> None:
+    labels = {"Tags": ["v2", "rule=Host(`a`)"], "Meta": {"build": "7 (rc)"}, "Weights": {"Passing": 5, "Warning": 2}}
+    check = {"CheckID": "beat", "Name": "Beat", "Notes": "n", "TTL": "10m", "Status": "passing"}
+    await register(node, ID="web-1", Check=check, **labels)
+    [entry] = (await get(node, "health/service/web?tag=v2&passing=1&dc=dc1")).document
+    service = {"ID": "web-1", "Service": "web", "Address": "127.0.0.1", "Port": 80, "EnableTagOverride": False}
+    assert entry["Service"] == service | labels
+    assert (entry["Node"]["Node"], entry["Node"]["Address"]) == ("a", "127.0.0.1")
+    assert entry["Checks"][0].items() >= {"CheckID": "beat", "Name": "Beat", "Notes": "n", "Status": "passing"}.items()
+    for path in ("health/checks/web", "health/state/any", "health/state/passing"):
+        assert (await get(node, path)).document == entry["Checks"]
+    for path in ("health/state/critical", "health/service/web?tag=v2&tag=v3", "catalog/service/other"):
+        assert (await get(node, path)).document == []
+    [flat] = (await get(node, "catalog/service/web")).document
+    assert (flat["Node"], flat["ServiceName"], flat["ServicePort"], flat["NodeMeta"]) == ("a", "web", 80, {})
+    assert (await get(node, "catalog/services")).document == {"web": ["rule=Host(`a`)", "v2"]}
+    assert (await get(node, "catalog/nodes")).document == [entry["Node"]]
+    assert (await get(node, "agent/services")).document == {"web-1": entry["Service"]}
+    assert (await get(node, "agent/self")).document["Config"] == {"Datacenter": "dc1", "NodeName": "a"}
+    assert (await get(node, "status/leader")).document == node.peer_address
+    assert [one.weight for one in await node.resolve("web")] == [5]
+    other = {"Name": "db", "Port": 1, "Check": check}
+    assert (await send(node, "PUT", "agent/service/register", other)).status == 400
+
+
+async def test_a_native_instance_gets_an_id(node: Node) -> None:
+    async with node.register("web", 80, address="127.0.0.1"):
+        await wait_for_health(node, {"web-127.0.0.1-80": "passing"})
+        await put(node, "agent/service/maintenance/web-127.0.0.1-80?enable=true")
+        await wait_for_health(node, {"web-127.0.0.1-80": "critical"})
+
+
+async def test_a_ttl_check_is_critical_at_first_and_after_it_expires(node: Node) -> None:
+    await put(node, "agent/service/register", {"name": "web", "port": 80, "checks": [{"ttl": "3s", "http": None}]})
+    await wait_for_health(node, {"web": "critical"})
+    assert (await get(node, "health/service/web?passing")).document == []
+    await put(node, "agent/check/pass/service:web")
+    await wait_for_health(node, {"web": "passing"})
+    await wait_for_health(node, {"web": "critical"})
+    await put(node, "agent/check/update/service:web", {"Status": "passing", "Output": "fine"})
+    await put(node, "agent/check/fail/service:web?note=disk%20full")
+    assert (await get(node, "health/state/critical")).document[0]["Output"] == "disk full"
+    assert (await send(node, "PUT", "agent/check/update/service:web", {"Status": "warning"})).status == 501
+    for unknown in ("check/pass/web", "check/pass/service:", "service/deregister/db", "service/deregister/"):
+        assert (await send(node, "PUT", f"agent/{unknown}")).status == 404
+
+
+async def test_the_node_probes_an_instance_and_gives_up_on_it(node: Node) -> None:
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        port = server.sockets[0].getsockname()[1]
+        check = {"TCP": f"127.0.0.1:{port}", "Interval": 200_000_000, "DeregisterCriticalServiceAfter": "3s"}
+        await register(node, port=port, Check=check)
+        await wait_for_health(node, {"web": "passing"})
+    await wait_for_health(node, {})
+
+
+async def test_an_id_moves_to_another_port_unless_the_new_definition_is_invalid(node: Node) -> None:
+    await register(node, port=1, ID="one")
+    await register(node, port=2, ID="two")
+    waiting = await block(node, "health/state/any?", await get(node, "health/state/any"))
+    for fields in ({"Port": 2}, {"Port": 3, "Tags": ["a\nb"]}):
+        assert (await send(node, "PUT", "agent/service/register", {"ID": "one", "Name": "web", **fields})).status == 400
+    assert not waiting.done()
+    await register(node, port=3, ID="two")
+    await waiting
+    assert {name: one["Port"] for name, one in (await get(node, "agent/services")).document.items()} == {
+        "one": 1,
+        "two": 3,
+    }
+
+
+async def test_maintenance_ends_on_request_or_with_the_registration(node: Node) -> None:
+    await register(node)
+    for end in ("maintenance/web?enable=false", "deregister/web"):
+        await put(node, "agent/service/maintenance/web?enable=true&reason=disk")
+        [check] = (await get(node, "health/state/critical")).document
+        assert (check["CheckID"], check["Notes"]) == ("_service_maintenance:web", "disk")
+        await put(node, f"agent/service/{end}")
+        await register(node)
+        assert len((await get(node, "health/service/web?passing")).document) == 1
+
+
+@pytest.mark.parametrize(
+    ("check", "target"),
+    [
+        ('"HTTP": "http://web.test/up?a=b", "Header": {}', "http://web.test:80/up?a=b"),
+        ('"http": "https://localhost:8443/", "tls_skip_verify": true, "Method": "GET"', "https://localhost:8443/"),
+        ('"GRPC": "web.test:9/shop", "GRPCUseTLS": false', "grpc://web.test:9/shop"),
+    ],
+)
+def test_one_result_of_a_probe_decides(check: str, target: str) -> None:
+    body = f'{{"Name": "web", "Address": "web.test", "Port": 1, "Check": {{{check}, "Interval": "1m0s"}}}}'
+    found = parse_definition(body.encode()).registration.check
+    assert (found.target, found.interval.seconds, found.timeout.seconds) == (target, 60, 10)
+    assert (found.failures, found.successes) == (1, 1)
+
+
+@pytest.mark.parametrize(
+    ("fields", "complaint"),
+    [
+        ('"Checks": [{"TTL": "1s"}, {"TTL": "2s"}]', "several checks"),
+        ('"Check": {"Args": ["true"], "Interval": "1s"}', "Check.Args"),
+        ('"Check": {"HTTP": "http://localhost/", "Interval": "1s", "Method": "POST"}', "method"),
+        ('"Check": {"HTTP": "https://localhost/", "Interval": "1s"}', "TLSSkipVerify"),
+        ('"Check": {"HTTP": "http://other.test/", "Interval": "1s"}', "another host"),
+        ('"Check": {"TCP": "localhost:1", "Interval": "1s", "Status": "passing"}', "initial status"),
+        ('"Check": {"TTL": "1s", "Interval": "1s"}', "Check.Interval"),
+        ('"Check": {"TTL": "soon"}', "expected a duration"),
+        ('"Checks": [7]', "JSON object"),
+        ('"Connect": {"SidecarService": {}}', "Connect"),
+        ('"Port": "80"', "an integer"),
+        ('"Port": -1', "out of range"),
+        ('"Tags": [1]', "only strings"),
+        ('"Tags": ["\\ud800"]', "not valid JSON"),
+        ('"Meta": {"consul-check-id": "a"}', "reserved"),
+    ],
+)
+def test_a_definition_that_cannot_be_honoured_is_rejected(fields: str, complaint: str) -> None:
+    with pytest.raises(LocalError, match=complaint):
+        parse_definition(f'{{"Name": "web", {fields}}}'.encode())
+
+
+async def test_an_index_is_valid_at_every_node_and_a_minority_serves_only_stale_lists() -> None:
+    async with cluster(3) as (one, other, alone):
+        assert (await get(other, "catalog/services")).status == 500  # instances may be registering again
+        last = await wait_for(alone, "health/service/web")
+        for port, node in enumerate((other, alone, one), 1):
+            await wait_for_health(node, {f"web-{earlier}": "passing" for earlier in range(1, port)})
+            waiting = await block(node, "health/service/web?", last)
+            await register(one, port=port, ID=f"web-{port}")
+            reply = await waiting
+            assert (len(reply.document), reply.version > last.version) == (port, True)
+            last = reply
+        waiting = await block(alone, "catalog/service/db?", await get(alone, "catalog/service/db"))
+        await cut_off(alone, one, other)
+        assert (await waiting).status == 500
+        assert (await get(alone, "catalog/nodes")).status == 500
+        assert (await get(alone, "status/leader")).document == ""
+        stale = await get(alone, "catalog/services?stale")
+        assert (stale.status, stale.headers["x-consul-knownleader"]) == (200, "false")
+
+
+async def test_a_query_of_the_nodes_returns_when_one_joins(node: Node) -> None:
+    waiting = await block(node, "catalog/nodes?stale&", await get(node, "catalog/nodes"))
+    async with Node(config("b", node)):
+        assert [one["Node"] for one in (await waiting).document] == ["a", "b"]
+
+
+async def test_a_registration_and_an_index_survive_a_restart(tmp_path: Path) -> None:
+    settings, path = config(data_dir=str(tmp_path)), "health/service/web?"
+    async with Node(settings) as node:
+        await node.wait_ready()
+        await register(node, ID="web-1", Check={"CheckID": "beat", "TTL": "1h"})
+        await put(node, "agent/check/pass/beat")
+        waiting = await block(node, "kv/a?", await get(node, "kv/a"))
+        last = await get(node, path)
+    assert (await waiting).status == 500
+    async with Node(settings) as node:
+        await until(lambda: node.engine.ready)
+        assert (await wait_for(node, path)).body == last.body
+        waiting = await block(node, path, last)
+        await put(node, "agent/check/fail/beat")
+        assert (await waiting).version > last.version
+        await put(node, "agent/service/deregister/web-1")
+        await wait_for_health(node, {})
+
+
+async def test_a_restarted_node_gives_no_empty_list_before_it_has_checked_its_instances(tmp_path: Path) -> None:
+    async with cluster(2) as (one, _):
+        settings = config("c", one, data_dir=str(tmp_path))
+        async with Node(settings) as node:
+            await node.wait_ready()
+            await register(node, Check={"TTL": "2s", "Status": "passing"})
+            await wait_for(node, "catalog/services")
+            await put(node, "agent/check/pass/service:web")
+        await wait_for_health(one, {})
+        await get(one, "kv/a?stale&index=1&wait=3s")  # outlasts the heartbeat
+        async with Node(settings) as node:
+            await wait_for(node, "health/service/web")
+            assert (await get(node, "health/service/web?passing")).status == 500
+            await put(node, "agent/check/pass/service:web")
+            assert len((await get(node, "health/service/web?passing")).document) == 1
