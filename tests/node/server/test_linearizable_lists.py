@@ -6,7 +6,8 @@ from gossip_grpc import AsyncClient, Node
 from gossip_grpc.errors import GossipError, Reason
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node.server.servicers import data
-from tests.support.nodes import cluster, config, servicers
+from tests.support.nodes import cluster, config, servicers, until
+from tests.support.ports import closed_port
 
 
 async def list_keys(client, prefix="", **options):
@@ -43,9 +44,13 @@ def hide_at(hidden):
 async def test_a_node_without_a_majority_lists_nothing():
     async with cluster(3, has_voters=True) as (a, b, c):
         await a.kv.apply(put={"key": "v"})
-        await b.stop(), await c.stop()
-        with pytest.raises(GossipError):
-            await list_keys(a)
+        a.driver.redirect_peers({other.peer_address: closed_port() for other in (b, c)})
+        for other in b, c:
+            other.driver.redirect_peers({a.peer_address: closed_port()})
+        await until(lambda: not a.engine.sync_state.has_majority)
+        for read in a.kv.get("key", linearizable=True, timeout=2), list_keys(a, timeout=2):
+            with pytest.raises(GossipError):
+                await read
         assert [entry.key async for entry in a.kv.list()] == ["key"]
 
 
