@@ -705,11 +705,11 @@ LOOPS = [asyncio.run, pytest.importorskip("uvloop").run]
 @pytest.mark.parametrize("run", LOOPS)
 def test_a_command_is_healthy_if_it_exits_with_0(run: Callable[[Any], None]) -> None:
     async def main() -> None:
-        await checks.command_probe(["true"])()
+        await checks.command_probe(["true"])("")
         with pytest.raises(checks.CheckFailed, match="false exited with code 1"):
-            await checks.command_probe(["false"])()
+            await checks.command_probe(["false"])("")
         with pytest.raises(checks.CheckFailed, match="no-such-program cannot be run: No such file"):
-            await checks.command_probe(["no-such-program"])()
+            await checks.command_probe(["no-such-program"])("")
 
     run(main())
 
@@ -718,7 +718,7 @@ def test_a_command_is_healthy_if_it_exits_with_0(run: Callable[[Any], None]) -> 
 async def test_a_command_does_not_inherit_the_systemd_notify_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PGUSER"):
         monkeypatch.setenv(name, "1")
-    await checks.command_probe(["sh", "-c", '[ "$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID,$PGUSER" = ,1 ]'])()
+    await checks.command_probe(["sh", "-c", '[ "$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID,$PGUSER" = ,1 ]'])("")
 
 
 @pytest.mark.real
@@ -756,7 +756,7 @@ def test_a_hung_check_script_is_killed_with_its_children(tmp_path: Path, run: Ca
             return True
 
     async def main() -> None:
-        checking = asyncio.ensure_future(checks.command_probe(["sh", "-c", f"sleep 1000 3> {pipe} & wait"])())
+        checking = asyncio.ensure_future(checks.command_probe(["sh", "-c", f"sleep 1000 3> {pipe} & wait"])(""))
         await asyncio.sleep(0)
         wait_until(is_held)  # blocks the event loop, so the check cannot learn that its script has started
         checking.cancel()
@@ -787,21 +787,21 @@ async def test_an_unkillable_check_command_is_neither_awaited_nor_run_twice(
 
     monkeypatch.setattr(os, "killpg", kill_some)
     async with asyncio.timeout(DEADLINE):
-        checking = asyncio.ensure_future(probe())
+        checking = asyncio.ensure_future(probe(""))
         await until(runs.read_text)
         checking.cancel()
         with pytest.raises(asyncio.CancelledError):
             await checking
         for _ in range(3):
             with pytest.raises(checks.CheckFailed, match="sh from an earlier check is still running"):
-                await probe()
+                await probe("")
         assert runs.read_text() == "\n"
         await until(lambda: groups)
         kill(groups[0], signal.SIGKILL)
         well.touch()
         while True:
             try:
-                await probe()
+                await probe("")
                 break
             except checks.CheckFailed:
                 await asyncio.sleep(0.01)
@@ -815,7 +815,7 @@ async def test_a_program_on_a_disk_that_hangs_does_not_hold_up_the_node(tmp_path
     with program.open() as file:
         fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which does nothing
         fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # opening the file now blocks until the lease is released
-        checking = asyncio.ensure_future(checks.command_probe([str(program)])())
+        checking = asyncio.ensure_future(checks.command_probe([str(program)])(""))
         await until(lambda: fcntl.fcntl(file, fcntl.F_GETLEASE) != fcntl.F_WRLCK)
         assert not checking.done()
     async with asyncio.timeout(DEADLINE):
