@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import asyncio
+from typing import Any
 
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node.web.consul import requests
 from tests.node.server.test_copies import cut_off, heal
 from tests.node.web.consul.calls import block, get, put, send, wait_for
@@ -93,14 +95,18 @@ async def test_a_query_follows_a_key_through_its_life(node: Node, path: str) -> 
         last = reply
 
 
-async def test_a_query_gets_a_plain_write_that_reaches_the_deciding_member_later() -> None:
-    async with cluster(3, has_voters=True) as nodes:
-        deciding = (await nodes[0].status()).deciding_member
-        node = next(one for one in nodes if one.config.node_id != deciding)
-        for value in "123":
-            waiting = await block(node, "kv/a?raw&", await get(node, "kv/a"))
-            await node.kv.put("a", value)
-            assert (await waiting).body == value.encode()
+async def test_a_query_gets_a_plain_write_that_reaches_the_deciding_member_later(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    waiting = await block(node, "kv/a?raw&", await get(node, "kv/a"))
+    call, outdated = requests.ConsulRequest.call, [kv_pb2.KeyValueServiceGetManyResponse()] * 3
+
+    async def call_lagging_member(self: requests.ConsulRequest, method: str, request: Any) -> Any:
+        return outdated.pop() if request.linearizable and outdated else await call(self, method, request)
+
+    monkeypatch.setattr(requests.ConsulRequest, "call", call_lagging_member)
+    await node.kv.put("a", "new")
+    assert ((await waiting).body, outdated) == (b"new", [])
 
 
 async def test_a_minority_serves_only_stale_reads_and_its_query_continues_after_the_partition() -> None:
