@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 
@@ -23,9 +23,13 @@ from gossip_grpc.cli.base import (
     warn,
 )
 from gossip_grpc.cli.long_running import long_running
+from gossip_grpc.errors import GossipError, Reason
 
 if TYPE_CHECKING:
     from gossip_grpc.client import CounterEvent
+
+MAX_DELETE_BATCH = 100
+"""The most counters that a node deletes in one call."""
 
 _window_option = click.option(
     "--window", type=DURATION, help="Use the windowed counter with this window length, such as 1m."
@@ -216,9 +220,16 @@ def delete(
         chosen = several.select_keys(
             keys, prefix, yes, lambda prefix: client.iter_items(counters.list_counters(prefix)), verb="delete"
         )
-        found = several.apply_to_keys(
-            chosen, lambda key: client.run(counters.delete_counter(key, durability=durability)).found, done="deleted"
-        )
+
+        def delete_batch(batch: Sequence[str]) -> Iterable[str]:
+            try:
+                return client.run(counters.delete_counters(batch, durability=durability))
+            except GossipError as error:
+                if error.reason != Reason.NOT_IMPLEMENTED:  # a node of release 0.12.0
+                    raise
+            return (key for key in batch if client.run(counters.delete_counter(key, durability=durability)).found)
+
+        found = several.apply_to_batches(chosen, MAX_DELETE_BATCH, delete_batch, done="deleted")
     if settings.json:
         show.as_json({"deleted": found, "session": str(client.session)})
     else:

@@ -370,7 +370,8 @@ async def test_counters_are_reset_and_sets_cleared_in_the_same_way(full: Node) -
 async def test_an_interrupted_deletion_of_several_keys_says_how_far_it_came(
     full: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    code, said = await run(full, "counter", "delete", "x/1", "x" * 5000, "x/2")
+    monkeypatch.setattr("gossip_grpc.cli.counter.MAX_DELETE_BATCH", 2)
+    code, said = await run(full, "counter", "delete", "x/1", "x/2", "x" * 5000)
     assert (code, "(2 keys deleted before)" in said) == (2, True), said
 
 

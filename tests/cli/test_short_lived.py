@@ -50,6 +50,13 @@ async def test_counters_are_deleted_by_name_or_prefix(node: Node) -> None:
     assert json.loads((await command(node, "counter delete a b --output json")).output)["deleted"] == ["a"]
 
 
+async def test_counters_are_deleted_one_by_one_at_a_node_of_the_last_release(node: Node) -> None:
+    methods = node._servers.client_methods._methods  # noqa: SLF001  that release lacks the method
+    del methods["/gossip.v1.CounterService/DeleteMany"]
+    await node.counter.add("a")
+    assert json.loads((await command(node, "counter delete a b --output json")).output)["deleted"] == ["a"]
+
+
 async def test_status_shows_what_fills_the_node(node: Node) -> None:
     assert (await command(node, "set add online ada bob --ttl 1h --node-bound")).output == "2\n"
     assert ["sets", "2", "0.0"] in [line.split() for line in (await command(node, "status")).output.splitlines()]

@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from datetime import timedelta
+from itertools import compress
 from typing import Any
 
 from google.protobuf.message import Message
@@ -187,6 +188,20 @@ def delete_counter(key: str, *, durability: str | None = None, timeout: float | 
         lambda response: Deletion(response.found, Session.from_message(response.session)),
         lambda _, deletion: deletion.session,
         timeout=timeout,
+    )
+
+
+def delete_counters(keys: Sequence[str], *, durability: str | None = None) -> ClientCall[list[str]]:
+    """Deletes up to 100 counters in one call, and returns the keys of those that the node had."""
+    return unary_call(
+        lambda stubs: stubs.counter.DeleteMany,
+        counter_pb2.CounterServiceDeleteManyRequest(
+            entries=[counter_pb2.DeletedCounter(key=checked.check_text("key", key)) for key in keys],
+            durability=checked.encode_durability(durability),
+        ),
+        lambda response: list(compress(keys, response.found)),
+        lambda response, _: Session.from_message(response.session),
+        timeout=None,
     )
 
 

@@ -119,6 +119,13 @@ def limit_in_a_batch(trial):
     return count_hits(trial)
 
 
+def delete_counters(trial):
+    for key in trial.keys:
+        trial.client.counter.add(key)
+    trial.call("CounterService.DeleteMany", entries=trial.pick([{"key": key} for key in trial.keys]))
+    return [trial.client.counter.get(key) for key in trial.keys]
+
+
 def report_hits(trial, *reports):
     window = {"window_milliseconds": 1000 * WINDOW_SECONDS, "window_number": int(time.time() // WINDOW_SECONDS)}
     reports = [window | {"limit": 100 + number} | report for number, report in enumerate(reports)]
@@ -245,6 +252,7 @@ SCENARIOS = {
     "SetServiceAddEphemeralRequest.elements": lambda trial: change_set(trial, "AddEphemeral", ttl="3600s"),
     "SetServiceContainsRequest.elements": find_elements,
     "SetServiceRemoveRequest.elements": lambda trial: change_set(trial, "Remove"),
+    "CounterServiceDeleteManyRequest.entries": delete_counters,
     "CounterServiceLimitBatchRequest.entries": limit_in_a_batch,
     "CounterServiceReportHitsRequest.reports": lambda trial: report_hits(
         trial, *trial.pick([{"keys": [key], "hits": [2]} for key in trial.keys])

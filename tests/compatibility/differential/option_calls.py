@@ -257,6 +257,9 @@ def use_new_fields(node):
     node.call("KeyValueService.Put", "with flags", **flagged)
     node.call("KeyValueService.PutMany", "with flags", entries=[flagged])
     node.call("KeyValueService.Apply", "with flags", puts=[flagged])
+    node.call("CounterService.Add", "before a batch", key="new/counter", amount=1)
+    batch = {"entries": [{"key": "new/counter"}], "durability": "DURABILITY_MEMORY", "session": {"clock": 1}}
+    node.call("CounterService.DeleteMany", **batch)
     node.call("KeyValueService.List", "linearizable", prefix="new/flags", linearizable=True)
     registration = {"service": "new", "address": "127.0.0.1", "port": 9005, "holder": "unique"}
     node.call("DiscoveryService.Hold", "with a unique holder", 1, registration=registration, is_holder_unique=True)

@@ -1,6 +1,7 @@
 """The token of a reset or a removal has dots only if the call has written, as the schema says."""
 
 import grpc.aio
+import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.core.model.records import Kind
@@ -27,6 +28,26 @@ async def test_a_repeated_reset_or_removal_has_no_dots_and_covers_the_first_one(
             first, second = [(await remove(request)).session for _ in range(2)]
             assert (len(first.dots), list(second.dots), second.complete) == (1, [], first.dots)
             assert second.clock >= first.clock
+
+
+async def test_a_batch_of_counters_is_deleted_whole_or_not_at_all_and_its_token_covers_a_repetition():
+    async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
+
+        def delete(*keys):
+            request = counter_pb2.CounterServiceDeleteManyRequest(entries=[{"key": key} for key in keys])
+            return counter_pb2_grpc.CounterServiceStub(channel).DeleteMany(request)
+
+        for key in "a", "b", "c":
+            await node.counter.add(key)
+        for keys, problem in (("a", ""), r"entries\[1\].key is empty"), ((), "has 0 items"), ("a" * 101, "has 101"):
+            with pytest.raises(grpc.RpcError, match=problem):
+                await delete(*keys)
+        first, second = [await delete("a", "absent", "a", "b") for _ in range(2)]
+        assert (first.found, second.found) == ([True, False, False, True], [False] * 4)
+        assert [counter.key async for counter in node.counter.list()] == ["c"]
+        store = node.engine.store
+        last = store.coverage.highest_sequence(store.origin)
+        assert [[dot.sequence for dot in each.session.complete] for each in (first, second)] == [[last], [last]]
 
 
 async def test_the_token_of_many_elements_is_short_and_covers_them_all():

@@ -33,6 +33,7 @@ WRITES = {
     "counter.Add": {"key": "count", "amount": 1},
     "counter.Reset": {"key": "count"},
     "counter.Delete": {"key": "count"},
+    "counter.DeleteMany": {"entries": [{"key": "earlier"}]},
     "counter.Compact": {"key": "count"},
     "counter.Limit": HITS,
     "counter.LimitBatch": {"entries": [HITS]},
@@ -110,6 +111,7 @@ async def test_every_write_has_a_stamp_and_every_key_an_author(monkeypatch):
     async with Node(config(history_prefixes=("*",))) as node:
         await node.renew("web", 3, address="127.0.0.1")
         await node.register_permanently("web", 4, address="127.0.0.1", heartbeat=3600)
+        await node.counter.add("earlier")
         store, unstamped = node.engine.store, []
         for name in WRITES:
             before = store.coverage.copy()

@@ -673,6 +673,180 @@ func (x *CounterServiceDeleteResponse) GetFound() bool {
 	return false
 }
 
+// One counter of DeleteMany.
+type DeletedCounter struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The key: UTF-8, 1 to 512 bytes.
+	Key           string `protobuf:"bytes,1,opt,name=key,proto3" json:"key,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DeletedCounter) Reset() {
+	*x = DeletedCounter{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DeletedCounter) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DeletedCounter) ProtoMessage() {}
+
+func (x *DeletedCounter) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DeletedCounter.ProtoReflect.Descriptor instead.
+func (*DeletedCounter) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{9}
+}
+
+func (x *DeletedCounter) GetKey() string {
+	if x != nil {
+		return x.Key
+	}
+	return ""
+}
+
+// Request of DeleteMany.
+type CounterServiceDeleteManyRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The counters to delete: 1 to 100.
+	Entries []*DeletedCounter `protobuf:"bytes,1,rep,name=entries,proto3" json:"entries,omitempty"`
+	// The node waits for this session's writes first, as a read does. Absent: no wait.
+	Session *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability that the deletes must have before the node responds. Default: the highest that the node offers.
+	Durability    Durability `protobuf:"varint,3,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceDeleteManyRequest) Reset() {
+	*x = CounterServiceDeleteManyRequest{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceDeleteManyRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceDeleteManyRequest) ProtoMessage() {}
+
+func (x *CounterServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceDeleteManyRequest.ProtoReflect.Descriptor instead.
+func (*CounterServiceDeleteManyRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{10}
+}
+
+func (x *CounterServiceDeleteManyRequest) GetEntries() []*DeletedCounter {
+	if x != nil {
+		return x.Entries
+	}
+	return nil
+}
+
+func (x *CounterServiceDeleteManyRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *CounterServiceDeleteManyRequest) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+// Response of DeleteMany.
+type CounterServiceDeleteManyResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Session token of all these deletes, and of the earlier deletes of counters that were deleted already.
+	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// The durability of the write, which is at least the requested one.
+	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
+	// For each entry in order, whether the node had the counter. A repeated key is false.
+	Found         []bool `protobuf:"varint,3,rep,packed,name=found,proto3" json:"found,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CounterServiceDeleteManyResponse) Reset() {
+	*x = CounterServiceDeleteManyResponse{}
+	mi := &file_gossip_v1_counter_proto_msgTypes[11]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CounterServiceDeleteManyResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CounterServiceDeleteManyResponse) ProtoMessage() {}
+
+func (x *CounterServiceDeleteManyResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_counter_proto_msgTypes[11]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CounterServiceDeleteManyResponse.ProtoReflect.Descriptor instead.
+func (*CounterServiceDeleteManyResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{11}
+}
+
+func (x *CounterServiceDeleteManyResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *CounterServiceDeleteManyResponse) GetDurability() Durability {
+	if x != nil {
+		return x.Durability
+	}
+	return Durability_DURABILITY_UNSPECIFIED
+}
+
+func (x *CounterServiceDeleteManyResponse) GetFound() []bool {
+	if x != nil {
+		return x.Found
+	}
+	return nil
+}
+
 // Request of Compact.
 type CounterServiceCompactRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -688,7 +862,7 @@ type CounterServiceCompactRequest struct {
 
 func (x *CounterServiceCompactRequest) Reset() {
 	*x = CounterServiceCompactRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	mi := &file_gossip_v1_counter_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -700,7 +874,7 @@ func (x *CounterServiceCompactRequest) String() string {
 func (*CounterServiceCompactRequest) ProtoMessage() {}
 
 func (x *CounterServiceCompactRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[9]
+	mi := &file_gossip_v1_counter_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -713,7 +887,7 @@ func (x *CounterServiceCompactRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceCompactRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceCompactRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *CounterServiceCompactRequest) GetKey() string {
@@ -752,7 +926,7 @@ type CounterServiceCompactResponse struct {
 
 func (x *CounterServiceCompactResponse) Reset() {
 	*x = CounterServiceCompactResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	mi := &file_gossip_v1_counter_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -764,7 +938,7 @@ func (x *CounterServiceCompactResponse) String() string {
 func (*CounterServiceCompactResponse) ProtoMessage() {}
 
 func (x *CounterServiceCompactResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[10]
+	mi := &file_gossip_v1_counter_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -777,7 +951,7 @@ func (x *CounterServiceCompactResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceCompactResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceCompactResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *CounterServiceCompactResponse) GetSession() *Session {
@@ -830,7 +1004,7 @@ type CounterServiceLimitRequest struct {
 
 func (x *CounterServiceLimitRequest) Reset() {
 	*x = CounterServiceLimitRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[11]
+	mi := &file_gossip_v1_counter_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -842,7 +1016,7 @@ func (x *CounterServiceLimitRequest) String() string {
 func (*CounterServiceLimitRequest) ProtoMessage() {}
 
 func (x *CounterServiceLimitRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[11]
+	mi := &file_gossip_v1_counter_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -855,7 +1029,7 @@ func (x *CounterServiceLimitRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *CounterServiceLimitRequest) GetKey() string {
@@ -942,7 +1116,7 @@ type CounterServiceLimitResponse struct {
 
 func (x *CounterServiceLimitResponse) Reset() {
 	*x = CounterServiceLimitResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[12]
+	mi := &file_gossip_v1_counter_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -954,7 +1128,7 @@ func (x *CounterServiceLimitResponse) String() string {
 func (*CounterServiceLimitResponse) ProtoMessage() {}
 
 func (x *CounterServiceLimitResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[12]
+	mi := &file_gossip_v1_counter_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -967,7 +1141,7 @@ func (x *CounterServiceLimitResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *CounterServiceLimitResponse) GetSession() *Session {
@@ -1039,7 +1213,7 @@ type CounterServiceAddWindowRequest struct {
 
 func (x *CounterServiceAddWindowRequest) Reset() {
 	*x = CounterServiceAddWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[13]
+	mi := &file_gossip_v1_counter_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1051,7 +1225,7 @@ func (x *CounterServiceAddWindowRequest) String() string {
 func (*CounterServiceAddWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceAddWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[13]
+	mi := &file_gossip_v1_counter_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1064,7 +1238,7 @@ func (x *CounterServiceAddWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceAddWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceAddWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *CounterServiceAddWindowRequest) GetKey() string {
@@ -1142,7 +1316,7 @@ type CounterServiceAddWindowResponse struct {
 
 func (x *CounterServiceAddWindowResponse) Reset() {
 	*x = CounterServiceAddWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[14]
+	mi := &file_gossip_v1_counter_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1154,7 +1328,7 @@ func (x *CounterServiceAddWindowResponse) String() string {
 func (*CounterServiceAddWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceAddWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[14]
+	mi := &file_gossip_v1_counter_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1167,7 +1341,7 @@ func (x *CounterServiceAddWindowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceAddWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceAddWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *CounterServiceAddWindowResponse) GetSession() *Session {
@@ -1222,7 +1396,7 @@ type CounterServiceGetWindowRequest struct {
 
 func (x *CounterServiceGetWindowRequest) Reset() {
 	*x = CounterServiceGetWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[15]
+	mi := &file_gossip_v1_counter_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1234,7 +1408,7 @@ func (x *CounterServiceGetWindowRequest) String() string {
 func (*CounterServiceGetWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceGetWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[15]
+	mi := &file_gossip_v1_counter_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1247,7 +1421,7 @@ func (x *CounterServiceGetWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceGetWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceGetWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *CounterServiceGetWindowRequest) GetKey() string {
@@ -1293,7 +1467,7 @@ type CounterServiceGetWindowResponse struct {
 
 func (x *CounterServiceGetWindowResponse) Reset() {
 	*x = CounterServiceGetWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[16]
+	mi := &file_gossip_v1_counter_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1305,7 +1479,7 @@ func (x *CounterServiceGetWindowResponse) String() string {
 func (*CounterServiceGetWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceGetWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[16]
+	mi := &file_gossip_v1_counter_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1318,7 +1492,7 @@ func (x *CounterServiceGetWindowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceGetWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceGetWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *CounterServiceGetWindowResponse) GetCounter() *Counter {
@@ -1361,7 +1535,7 @@ type CounterServiceResetWindowRequest struct {
 
 func (x *CounterServiceResetWindowRequest) Reset() {
 	*x = CounterServiceResetWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[17]
+	mi := &file_gossip_v1_counter_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1373,7 +1547,7 @@ func (x *CounterServiceResetWindowRequest) String() string {
 func (*CounterServiceResetWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceResetWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[17]
+	mi := &file_gossip_v1_counter_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1386,7 +1560,7 @@ func (x *CounterServiceResetWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceResetWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceResetWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *CounterServiceResetWindowRequest) GetKey() string {
@@ -1437,7 +1611,7 @@ type CounterServiceResetWindowResponse struct {
 
 func (x *CounterServiceResetWindowResponse) Reset() {
 	*x = CounterServiceResetWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[18]
+	mi := &file_gossip_v1_counter_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1449,7 +1623,7 @@ func (x *CounterServiceResetWindowResponse) String() string {
 func (*CounterServiceResetWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceResetWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[18]
+	mi := &file_gossip_v1_counter_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1462,7 +1636,7 @@ func (x *CounterServiceResetWindowResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use CounterServiceResetWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceResetWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *CounterServiceResetWindowResponse) GetSession() *Session {
@@ -1500,7 +1674,7 @@ type CounterServiceListWindowRequest struct {
 
 func (x *CounterServiceListWindowRequest) Reset() {
 	*x = CounterServiceListWindowRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[19]
+	mi := &file_gossip_v1_counter_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1512,7 +1686,7 @@ func (x *CounterServiceListWindowRequest) String() string {
 func (*CounterServiceListWindowRequest) ProtoMessage() {}
 
 func (x *CounterServiceListWindowRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[19]
+	mi := &file_gossip_v1_counter_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1525,7 +1699,7 @@ func (x *CounterServiceListWindowRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListWindowRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceListWindowRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *CounterServiceListWindowRequest) GetPrefix() string {
@@ -1585,7 +1759,7 @@ type CounterServiceListWindowResponse struct {
 
 func (x *CounterServiceListWindowResponse) Reset() {
 	*x = CounterServiceListWindowResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[20]
+	mi := &file_gossip_v1_counter_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1597,7 +1771,7 @@ func (x *CounterServiceListWindowResponse) String() string {
 func (*CounterServiceListWindowResponse) ProtoMessage() {}
 
 func (x *CounterServiceListWindowResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[20]
+	mi := &file_gossip_v1_counter_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1610,7 +1784,7 @@ func (x *CounterServiceListWindowResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListWindowResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceListWindowResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *CounterServiceListWindowResponse) GetCounters() []*Counter {
@@ -1651,7 +1825,7 @@ type CounterServiceListRequest struct {
 
 func (x *CounterServiceListRequest) Reset() {
 	*x = CounterServiceListRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[21]
+	mi := &file_gossip_v1_counter_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1663,7 +1837,7 @@ func (x *CounterServiceListRequest) String() string {
 func (*CounterServiceListRequest) ProtoMessage() {}
 
 func (x *CounterServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[21]
+	mi := &file_gossip_v1_counter_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1676,7 +1850,7 @@ func (x *CounterServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *CounterServiceListRequest) GetPrefix() string {
@@ -1720,7 +1894,7 @@ type CounterServiceListResponse struct {
 
 func (x *CounterServiceListResponse) Reset() {
 	*x = CounterServiceListResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[22]
+	mi := &file_gossip_v1_counter_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1732,7 +1906,7 @@ func (x *CounterServiceListResponse) String() string {
 func (*CounterServiceListResponse) ProtoMessage() {}
 
 func (x *CounterServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[22]
+	mi := &file_gossip_v1_counter_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1745,7 +1919,7 @@ func (x *CounterServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceListResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *CounterServiceListResponse) GetCounters() []*Counter {
@@ -1784,7 +1958,7 @@ type CounterServiceWatchRequest struct {
 
 func (x *CounterServiceWatchRequest) Reset() {
 	*x = CounterServiceWatchRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[23]
+	mi := &file_gossip_v1_counter_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1796,7 +1970,7 @@ func (x *CounterServiceWatchRequest) String() string {
 func (*CounterServiceWatchRequest) ProtoMessage() {}
 
 func (x *CounterServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[23]
+	mi := &file_gossip_v1_counter_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1809,7 +1983,7 @@ func (x *CounterServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *CounterServiceWatchRequest) GetPrefix() string {
@@ -1885,7 +2059,7 @@ type CounterServiceWatchResponse struct {
 
 func (x *CounterServiceWatchResponse) Reset() {
 	*x = CounterServiceWatchResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[24]
+	mi := &file_gossip_v1_counter_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1897,7 +2071,7 @@ func (x *CounterServiceWatchResponse) String() string {
 func (*CounterServiceWatchResponse) ProtoMessage() {}
 
 func (x *CounterServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[24]
+	mi := &file_gossip_v1_counter_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1910,7 +2084,7 @@ func (x *CounterServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *CounterServiceWatchResponse) GetKind() CounterEventKind {
@@ -2009,7 +2183,7 @@ type LimitEntry struct {
 
 func (x *LimitEntry) Reset() {
 	*x = LimitEntry{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[25]
+	mi := &file_gossip_v1_counter_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2021,7 +2195,7 @@ func (x *LimitEntry) String() string {
 func (*LimitEntry) ProtoMessage() {}
 
 func (x *LimitEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[25]
+	mi := &file_gossip_v1_counter_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2034,7 +2208,7 @@ func (x *LimitEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitEntry.ProtoReflect.Descriptor instead.
 func (*LimitEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *LimitEntry) GetKey() string {
@@ -2089,7 +2263,7 @@ type LimitOutcome struct {
 
 func (x *LimitOutcome) Reset() {
 	*x = LimitOutcome{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[26]
+	mi := &file_gossip_v1_counter_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2101,7 +2275,7 @@ func (x *LimitOutcome) String() string {
 func (*LimitOutcome) ProtoMessage() {}
 
 func (x *LimitOutcome) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[26]
+	mi := &file_gossip_v1_counter_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2114,7 +2288,7 @@ func (x *LimitOutcome) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LimitOutcome.ProtoReflect.Descriptor instead.
 func (*LimitOutcome) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{26}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *LimitOutcome) GetAllowed() bool {
@@ -2156,7 +2330,7 @@ type CounterServiceLimitBatchRequest struct {
 
 func (x *CounterServiceLimitBatchRequest) Reset() {
 	*x = CounterServiceLimitBatchRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[27]
+	mi := &file_gossip_v1_counter_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2168,7 +2342,7 @@ func (x *CounterServiceLimitBatchRequest) String() string {
 func (*CounterServiceLimitBatchRequest) ProtoMessage() {}
 
 func (x *CounterServiceLimitBatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[27]
+	mi := &file_gossip_v1_counter_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2181,7 +2355,7 @@ func (x *CounterServiceLimitBatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitBatchRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitBatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{27}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *CounterServiceLimitBatchRequest) GetEntries() []*LimitEntry {
@@ -2202,7 +2376,7 @@ type CounterServiceLimitBatchResponse struct {
 
 func (x *CounterServiceLimitBatchResponse) Reset() {
 	*x = CounterServiceLimitBatchResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[28]
+	mi := &file_gossip_v1_counter_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2214,7 +2388,7 @@ func (x *CounterServiceLimitBatchResponse) String() string {
 func (*CounterServiceLimitBatchResponse) ProtoMessage() {}
 
 func (x *CounterServiceLimitBatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[28]
+	mi := &file_gossip_v1_counter_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2227,7 +2401,7 @@ func (x *CounterServiceLimitBatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceLimitBatchResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceLimitBatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{28}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *CounterServiceLimitBatchResponse) GetOutcomes() []*LimitOutcome {
@@ -2266,7 +2440,7 @@ type HitReport struct {
 
 func (x *HitReport) Reset() {
 	*x = HitReport{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[29]
+	mi := &file_gossip_v1_counter_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2278,7 +2452,7 @@ func (x *HitReport) String() string {
 func (*HitReport) ProtoMessage() {}
 
 func (x *HitReport) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[29]
+	mi := &file_gossip_v1_counter_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2291,7 +2465,7 @@ func (x *HitReport) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use HitReport.ProtoReflect.Descriptor instead.
 func (*HitReport) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{29}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *HitReport) GetLimit() int64 {
@@ -2377,7 +2551,7 @@ type Allowance struct {
 
 func (x *Allowance) Reset() {
 	*x = Allowance{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[30]
+	mi := &file_gossip_v1_counter_proto_msgTypes[33]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2389,7 +2563,7 @@ func (x *Allowance) String() string {
 func (*Allowance) ProtoMessage() {}
 
 func (x *Allowance) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[30]
+	mi := &file_gossip_v1_counter_proto_msgTypes[33]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2402,7 +2576,7 @@ func (x *Allowance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Allowance.ProtoReflect.Descriptor instead.
 func (*Allowance) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{30}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{33}
 }
 
 func (x *Allowance) GetHits() int64 {
@@ -2457,7 +2631,7 @@ type CounterServiceReportHitsRequest struct {
 
 func (x *CounterServiceReportHitsRequest) Reset() {
 	*x = CounterServiceReportHitsRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[31]
+	mi := &file_gossip_v1_counter_proto_msgTypes[34]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2469,7 +2643,7 @@ func (x *CounterServiceReportHitsRequest) String() string {
 func (*CounterServiceReportHitsRequest) ProtoMessage() {}
 
 func (x *CounterServiceReportHitsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[31]
+	mi := &file_gossip_v1_counter_proto_msgTypes[34]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2482,7 +2656,7 @@ func (x *CounterServiceReportHitsRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceReportHitsRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceReportHitsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{31}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{34}
 }
 
 func (x *CounterServiceReportHitsRequest) GetPrefix() string {
@@ -2533,7 +2707,7 @@ type CounterServiceReportHitsResponse struct {
 
 func (x *CounterServiceReportHitsResponse) Reset() {
 	*x = CounterServiceReportHitsResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[32]
+	mi := &file_gossip_v1_counter_proto_msgTypes[35]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2545,7 +2719,7 @@ func (x *CounterServiceReportHitsResponse) String() string {
 func (*CounterServiceReportHitsResponse) ProtoMessage() {}
 
 func (x *CounterServiceReportHitsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[32]
+	mi := &file_gossip_v1_counter_proto_msgTypes[35]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2558,7 +2732,7 @@ func (x *CounterServiceReportHitsResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use CounterServiceReportHitsResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceReportHitsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{32}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{35}
 }
 
 func (x *CounterServiceReportHitsResponse) GetAllowances() []*Allowance {
@@ -2609,7 +2783,7 @@ type CounterServiceWatchRecallsRequest struct {
 
 func (x *CounterServiceWatchRecallsRequest) Reset() {
 	*x = CounterServiceWatchRecallsRequest{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[33]
+	mi := &file_gossip_v1_counter_proto_msgTypes[36]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2621,7 +2795,7 @@ func (x *CounterServiceWatchRecallsRequest) String() string {
 func (*CounterServiceWatchRecallsRequest) ProtoMessage() {}
 
 func (x *CounterServiceWatchRecallsRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[33]
+	mi := &file_gossip_v1_counter_proto_msgTypes[36]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2634,7 +2808,7 @@ func (x *CounterServiceWatchRecallsRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use CounterServiceWatchRecallsRequest.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchRecallsRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{33}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{36}
 }
 
 func (x *CounterServiceWatchRecallsRequest) GetPrefix() string {
@@ -2662,7 +2836,7 @@ type CounterServiceWatchRecallsResponse struct {
 
 func (x *CounterServiceWatchRecallsResponse) Reset() {
 	*x = CounterServiceWatchRecallsResponse{}
-	mi := &file_gossip_v1_counter_proto_msgTypes[34]
+	mi := &file_gossip_v1_counter_proto_msgTypes[37]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2674,7 +2848,7 @@ func (x *CounterServiceWatchRecallsResponse) String() string {
 func (*CounterServiceWatchRecallsResponse) ProtoMessage() {}
 
 func (x *CounterServiceWatchRecallsResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_counter_proto_msgTypes[34]
+	mi := &file_gossip_v1_counter_proto_msgTypes[37]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2687,7 +2861,7 @@ func (x *CounterServiceWatchRecallsResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use CounterServiceWatchRecallsResponse.ProtoReflect.Descriptor instead.
 func (*CounterServiceWatchRecallsResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{34}
+	return file_gossip_v1_counter_proto_rawDescGZIP(), []int{37}
 }
 
 func (x *CounterServiceWatchRecallsResponse) GetReportNow() bool {
@@ -2751,7 +2925,21 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\n" +
 	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
 	"durability\x12\x14\n" +
-	"\x05found\x18\x03 \x01(\bR\x05found\"\x95\x01\n" +
+	"\x05found\x18\x03 \x01(\bR\x05found\"\"\n" +
+	"\x0eDeletedCounter\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\"\xbb\x01\n" +
+	"\x1fCounterServiceDeleteManyRequest\x123\n" +
+	"\aentries\x18\x01 \x03(\v2\x19.gossip.v1.DeletedCounterR\aentries\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x03 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\"\x9d\x01\n" +
+	" CounterServiceDeleteManyResponse\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
+	"\n" +
+	"durability\x18\x02 \x01(\x0e2\x15.gossip.v1.DurabilityR\n" +
+	"durability\x12\x14\n" +
+	"\x05found\x18\x03 \x03(\bR\x05found\"\x95\x01\n" +
 	"\x1cCounterServiceCompactRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
@@ -2937,13 +3125,15 @@ const file_gossip_v1_counter_proto_rawDesc = "" +
 	"\x1bCOUNTER_EVENT_KIND_SNAPSHOT\x10\x02\x12\x1e\n" +
 	"\x1aCOUNTER_EVENT_KIND_CURRENT\x10\x03\x12\x1e\n" +
 	"\x1aCOUNTER_EVENT_KIND_CHANGED\x10\x04\x12\x1b\n" +
-	"\x17COUNTER_EVENT_KIND_SYNC\x10\x1e2\xbc\f\n" +
+	"\x17COUNTER_EVENT_KIND_SYNC\x10\x1e2\xad\r\n" +
 	"\x0eCounterService\x12Z\n" +
 	"\x03Get\x12#.gossip.v1.CounterServiceGetRequest\x1a$.gossip.v1.CounterServiceGetResponse\"\b\xf2\xe6&\x04\b\x03\x10\x01\x12\\\n" +
 	"\x03Add\x12#.gossip.v1.CounterServiceAddRequest\x1a$.gossip.v1.CounterServiceAddResponse\"\n" +
 	"\xf2\xe6&\x06\b\x05\x10\x03\x18\x01\x12`\n" +
 	"\x05Reset\x12%.gossip.v1.CounterServiceResetRequest\x1a&.gossip.v1.CounterServiceResetResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12c\n" +
-	"\x06Delete\x12&.gossip.v1.CounterServiceDeleteRequest\x1a'.gossip.v1.CounterServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12f\n" +
+	"\x06Delete\x12&.gossip.v1.CounterServiceDeleteRequest\x1a'.gossip.v1.CounterServiceDeleteResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12o\n" +
+	"\n" +
+	"DeleteMany\x12*.gossip.v1.CounterServiceDeleteManyRequest\x1a+.gossip.v1.CounterServiceDeleteManyResponse\"\b\xf2\xe6&\x04\b\x06\x10\x04\x12f\n" +
 	"\aCompact\x12'.gossip.v1.CounterServiceCompactRequest\x1a(.gossip.v1.CounterServiceCompactResponse\"\b\xf2\xe6&\x04\b\x05\x10\x04\x12`\n" +
 	"\x05Limit\x12%.gossip.v1.CounterServiceLimitRequest\x1a&.gossip.v1.CounterServiceLimitResponse\"\b\xf2\xe6&\x04\b\x05\x10\x03\x12o\n" +
 	"\n" +
@@ -2974,7 +3164,7 @@ func file_gossip_v1_counter_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_counter_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_counter_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_gossip_v1_counter_proto_msgTypes = make([]protoimpl.MessageInfo, 38)
 var file_gossip_v1_counter_proto_goTypes = []any{
 	(CounterEventKind)(0),                      // 0: gossip.v1.CounterEventKind
 	(*Counter)(nil),                            // 1: gossip.v1.Counter
@@ -2986,138 +3176,148 @@ var file_gossip_v1_counter_proto_goTypes = []any{
 	(*CounterServiceResetResponse)(nil),        // 7: gossip.v1.CounterServiceResetResponse
 	(*CounterServiceDeleteRequest)(nil),        // 8: gossip.v1.CounterServiceDeleteRequest
 	(*CounterServiceDeleteResponse)(nil),       // 9: gossip.v1.CounterServiceDeleteResponse
-	(*CounterServiceCompactRequest)(nil),       // 10: gossip.v1.CounterServiceCompactRequest
-	(*CounterServiceCompactResponse)(nil),      // 11: gossip.v1.CounterServiceCompactResponse
-	(*CounterServiceLimitRequest)(nil),         // 12: gossip.v1.CounterServiceLimitRequest
-	(*CounterServiceLimitResponse)(nil),        // 13: gossip.v1.CounterServiceLimitResponse
-	(*CounterServiceAddWindowRequest)(nil),     // 14: gossip.v1.CounterServiceAddWindowRequest
-	(*CounterServiceAddWindowResponse)(nil),    // 15: gossip.v1.CounterServiceAddWindowResponse
-	(*CounterServiceGetWindowRequest)(nil),     // 16: gossip.v1.CounterServiceGetWindowRequest
-	(*CounterServiceGetWindowResponse)(nil),    // 17: gossip.v1.CounterServiceGetWindowResponse
-	(*CounterServiceResetWindowRequest)(nil),   // 18: gossip.v1.CounterServiceResetWindowRequest
-	(*CounterServiceResetWindowResponse)(nil),  // 19: gossip.v1.CounterServiceResetWindowResponse
-	(*CounterServiceListWindowRequest)(nil),    // 20: gossip.v1.CounterServiceListWindowRequest
-	(*CounterServiceListWindowResponse)(nil),   // 21: gossip.v1.CounterServiceListWindowResponse
-	(*CounterServiceListRequest)(nil),          // 22: gossip.v1.CounterServiceListRequest
-	(*CounterServiceListResponse)(nil),         // 23: gossip.v1.CounterServiceListResponse
-	(*CounterServiceWatchRequest)(nil),         // 24: gossip.v1.CounterServiceWatchRequest
-	(*CounterServiceWatchResponse)(nil),        // 25: gossip.v1.CounterServiceWatchResponse
-	(*LimitEntry)(nil),                         // 26: gossip.v1.LimitEntry
-	(*LimitOutcome)(nil),                       // 27: gossip.v1.LimitOutcome
-	(*CounterServiceLimitBatchRequest)(nil),    // 28: gossip.v1.CounterServiceLimitBatchRequest
-	(*CounterServiceLimitBatchResponse)(nil),   // 29: gossip.v1.CounterServiceLimitBatchResponse
-	(*HitReport)(nil),                          // 30: gossip.v1.HitReport
-	(*Allowance)(nil),                          // 31: gossip.v1.Allowance
-	(*CounterServiceReportHitsRequest)(nil),    // 32: gossip.v1.CounterServiceReportHitsRequest
-	(*CounterServiceReportHitsResponse)(nil),   // 33: gossip.v1.CounterServiceReportHitsResponse
-	(*CounterServiceWatchRecallsRequest)(nil),  // 34: gossip.v1.CounterServiceWatchRecallsRequest
-	(*CounterServiceWatchRecallsResponse)(nil), // 35: gossip.v1.CounterServiceWatchRecallsResponse
-	(*Session)(nil),                            // 36: gossip.v1.Session
-	(Durability)(0),                            // 37: gossip.v1.Durability
-	(*durationpb.Duration)(nil),                // 38: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),              // 39: google.protobuf.Timestamp
-	(*Dot)(nil),                                // 40: gossip.v1.Dot
-	(*SyncState)(nil),                          // 41: gossip.v1.SyncState
+	(*DeletedCounter)(nil),                     // 10: gossip.v1.DeletedCounter
+	(*CounterServiceDeleteManyRequest)(nil),    // 11: gossip.v1.CounterServiceDeleteManyRequest
+	(*CounterServiceDeleteManyResponse)(nil),   // 12: gossip.v1.CounterServiceDeleteManyResponse
+	(*CounterServiceCompactRequest)(nil),       // 13: gossip.v1.CounterServiceCompactRequest
+	(*CounterServiceCompactResponse)(nil),      // 14: gossip.v1.CounterServiceCompactResponse
+	(*CounterServiceLimitRequest)(nil),         // 15: gossip.v1.CounterServiceLimitRequest
+	(*CounterServiceLimitResponse)(nil),        // 16: gossip.v1.CounterServiceLimitResponse
+	(*CounterServiceAddWindowRequest)(nil),     // 17: gossip.v1.CounterServiceAddWindowRequest
+	(*CounterServiceAddWindowResponse)(nil),    // 18: gossip.v1.CounterServiceAddWindowResponse
+	(*CounterServiceGetWindowRequest)(nil),     // 19: gossip.v1.CounterServiceGetWindowRequest
+	(*CounterServiceGetWindowResponse)(nil),    // 20: gossip.v1.CounterServiceGetWindowResponse
+	(*CounterServiceResetWindowRequest)(nil),   // 21: gossip.v1.CounterServiceResetWindowRequest
+	(*CounterServiceResetWindowResponse)(nil),  // 22: gossip.v1.CounterServiceResetWindowResponse
+	(*CounterServiceListWindowRequest)(nil),    // 23: gossip.v1.CounterServiceListWindowRequest
+	(*CounterServiceListWindowResponse)(nil),   // 24: gossip.v1.CounterServiceListWindowResponse
+	(*CounterServiceListRequest)(nil),          // 25: gossip.v1.CounterServiceListRequest
+	(*CounterServiceListResponse)(nil),         // 26: gossip.v1.CounterServiceListResponse
+	(*CounterServiceWatchRequest)(nil),         // 27: gossip.v1.CounterServiceWatchRequest
+	(*CounterServiceWatchResponse)(nil),        // 28: gossip.v1.CounterServiceWatchResponse
+	(*LimitEntry)(nil),                         // 29: gossip.v1.LimitEntry
+	(*LimitOutcome)(nil),                       // 30: gossip.v1.LimitOutcome
+	(*CounterServiceLimitBatchRequest)(nil),    // 31: gossip.v1.CounterServiceLimitBatchRequest
+	(*CounterServiceLimitBatchResponse)(nil),   // 32: gossip.v1.CounterServiceLimitBatchResponse
+	(*HitReport)(nil),                          // 33: gossip.v1.HitReport
+	(*Allowance)(nil),                          // 34: gossip.v1.Allowance
+	(*CounterServiceReportHitsRequest)(nil),    // 35: gossip.v1.CounterServiceReportHitsRequest
+	(*CounterServiceReportHitsResponse)(nil),   // 36: gossip.v1.CounterServiceReportHitsResponse
+	(*CounterServiceWatchRecallsRequest)(nil),  // 37: gossip.v1.CounterServiceWatchRecallsRequest
+	(*CounterServiceWatchRecallsResponse)(nil), // 38: gossip.v1.CounterServiceWatchRecallsResponse
+	(*Session)(nil),                            // 39: gossip.v1.Session
+	(Durability)(0),                            // 40: gossip.v1.Durability
+	(*durationpb.Duration)(nil),                // 41: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),              // 42: google.protobuf.Timestamp
+	(*Dot)(nil),                                // 43: gossip.v1.Dot
+	(*SyncState)(nil),                          // 44: gossip.v1.SyncState
 }
 var file_gossip_v1_counter_proto_depIdxs = []int32{
-	36, // 0: gossip.v1.CounterServiceGetRequest.session:type_name -> gossip.v1.Session
+	39, // 0: gossip.v1.CounterServiceGetRequest.session:type_name -> gossip.v1.Session
 	1,  // 1: gossip.v1.CounterServiceGetResponse.counter:type_name -> gossip.v1.Counter
-	36, // 2: gossip.v1.CounterServiceGetResponse.session:type_name -> gossip.v1.Session
-	36, // 3: gossip.v1.CounterServiceAddRequest.session:type_name -> gossip.v1.Session
-	37, // 4: gossip.v1.CounterServiceAddRequest.durability:type_name -> gossip.v1.Durability
-	36, // 5: gossip.v1.CounterServiceAddResponse.session:type_name -> gossip.v1.Session
-	37, // 6: gossip.v1.CounterServiceAddResponse.durability:type_name -> gossip.v1.Durability
+	39, // 2: gossip.v1.CounterServiceGetResponse.session:type_name -> gossip.v1.Session
+	39, // 3: gossip.v1.CounterServiceAddRequest.session:type_name -> gossip.v1.Session
+	40, // 4: gossip.v1.CounterServiceAddRequest.durability:type_name -> gossip.v1.Durability
+	39, // 5: gossip.v1.CounterServiceAddResponse.session:type_name -> gossip.v1.Session
+	40, // 6: gossip.v1.CounterServiceAddResponse.durability:type_name -> gossip.v1.Durability
 	1,  // 7: gossip.v1.CounterServiceAddResponse.counter:type_name -> gossip.v1.Counter
-	36, // 8: gossip.v1.CounterServiceResetRequest.session:type_name -> gossip.v1.Session
-	37, // 9: gossip.v1.CounterServiceResetRequest.durability:type_name -> gossip.v1.Durability
-	36, // 10: gossip.v1.CounterServiceResetResponse.session:type_name -> gossip.v1.Session
-	37, // 11: gossip.v1.CounterServiceResetResponse.durability:type_name -> gossip.v1.Durability
-	36, // 12: gossip.v1.CounterServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	37, // 13: gossip.v1.CounterServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	36, // 14: gossip.v1.CounterServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	37, // 15: gossip.v1.CounterServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	36, // 16: gossip.v1.CounterServiceCompactRequest.session:type_name -> gossip.v1.Session
-	37, // 17: gossip.v1.CounterServiceCompactRequest.durability:type_name -> gossip.v1.Durability
-	36, // 18: gossip.v1.CounterServiceCompactResponse.session:type_name -> gossip.v1.Session
-	37, // 19: gossip.v1.CounterServiceCompactResponse.durability:type_name -> gossip.v1.Durability
-	38, // 20: gossip.v1.CounterServiceLimitRequest.window:type_name -> google.protobuf.Duration
-	36, // 21: gossip.v1.CounterServiceLimitRequest.session:type_name -> gossip.v1.Session
-	37, // 22: gossip.v1.CounterServiceLimitRequest.durability:type_name -> gossip.v1.Durability
-	36, // 23: gossip.v1.CounterServiceLimitResponse.session:type_name -> gossip.v1.Session
-	37, // 24: gossip.v1.CounterServiceLimitResponse.durability:type_name -> gossip.v1.Durability
-	38, // 25: gossip.v1.CounterServiceLimitResponse.reset_after:type_name -> google.protobuf.Duration
-	38, // 26: gossip.v1.CounterServiceAddWindowRequest.window:type_name -> google.protobuf.Duration
-	38, // 27: gossip.v1.CounterServiceAddWindowRequest.keep:type_name -> google.protobuf.Duration
-	36, // 28: gossip.v1.CounterServiceAddWindowRequest.session:type_name -> gossip.v1.Session
-	37, // 29: gossip.v1.CounterServiceAddWindowRequest.durability:type_name -> gossip.v1.Durability
-	36, // 30: gossip.v1.CounterServiceAddWindowResponse.session:type_name -> gossip.v1.Session
-	37, // 31: gossip.v1.CounterServiceAddWindowResponse.durability:type_name -> gossip.v1.Durability
-	1,  // 32: gossip.v1.CounterServiceAddWindowResponse.counter:type_name -> gossip.v1.Counter
-	38, // 33: gossip.v1.CounterServiceGetWindowRequest.window:type_name -> google.protobuf.Duration
-	36, // 34: gossip.v1.CounterServiceGetWindowRequest.session:type_name -> gossip.v1.Session
-	1,  // 35: gossip.v1.CounterServiceGetWindowResponse.counter:type_name -> gossip.v1.Counter
-	36, // 36: gossip.v1.CounterServiceGetWindowResponse.session:type_name -> gossip.v1.Session
-	39, // 37: gossip.v1.CounterServiceGetWindowResponse.end_time:type_name -> google.protobuf.Timestamp
-	38, // 38: gossip.v1.CounterServiceResetWindowRequest.window:type_name -> google.protobuf.Duration
-	36, // 39: gossip.v1.CounterServiceResetWindowRequest.session:type_name -> gossip.v1.Session
-	37, // 40: gossip.v1.CounterServiceResetWindowRequest.durability:type_name -> gossip.v1.Durability
-	36, // 41: gossip.v1.CounterServiceResetWindowResponse.session:type_name -> gossip.v1.Session
-	37, // 42: gossip.v1.CounterServiceResetWindowResponse.durability:type_name -> gossip.v1.Durability
-	38, // 43: gossip.v1.CounterServiceListWindowRequest.window:type_name -> google.protobuf.Duration
-	36, // 44: gossip.v1.CounterServiceListWindowRequest.session:type_name -> gossip.v1.Session
-	1,  // 45: gossip.v1.CounterServiceListWindowResponse.counters:type_name -> gossip.v1.Counter
-	38, // 46: gossip.v1.CounterServiceListWindowResponse.window_lengths:type_name -> google.protobuf.Duration
-	36, // 47: gossip.v1.CounterServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 48: gossip.v1.CounterServiceListResponse.counters:type_name -> gossip.v1.Counter
-	36, // 49: gossip.v1.CounterServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 50: gossip.v1.CounterServiceWatchResponse.kind:type_name -> gossip.v1.CounterEventKind
-	1,  // 51: gossip.v1.CounterServiceWatchResponse.counter:type_name -> gossip.v1.Counter
-	1,  // 52: gossip.v1.CounterServiceWatchResponse.old_counter:type_name -> gossip.v1.Counter
-	40, // 53: gossip.v1.CounterServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	39, // 54: gossip.v1.CounterServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	41, // 55: gossip.v1.CounterServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	25, // 56: gossip.v1.CounterServiceWatchResponse.batch:type_name -> gossip.v1.CounterServiceWatchResponse
-	38, // 57: gossip.v1.LimitEntry.window:type_name -> google.protobuf.Duration
-	38, // 58: gossip.v1.LimitOutcome.reset_after:type_name -> google.protobuf.Duration
-	26, // 59: gossip.v1.CounterServiceLimitBatchRequest.entries:type_name -> gossip.v1.LimitEntry
-	27, // 60: gossip.v1.CounterServiceLimitBatchResponse.outcomes:type_name -> gossip.v1.LimitOutcome
-	30, // 61: gossip.v1.CounterServiceReportHitsRequest.reports:type_name -> gossip.v1.HitReport
-	31, // 62: gossip.v1.CounterServiceReportHitsResponse.allowances:type_name -> gossip.v1.Allowance
-	2,  // 63: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
-	4,  // 64: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
-	6,  // 65: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
-	8,  // 66: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
-	10, // 67: gossip.v1.CounterService.Compact:input_type -> gossip.v1.CounterServiceCompactRequest
-	12, // 68: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
-	28, // 69: gossip.v1.CounterService.LimitBatch:input_type -> gossip.v1.CounterServiceLimitBatchRequest
-	32, // 70: gossip.v1.CounterService.ReportHits:input_type -> gossip.v1.CounterServiceReportHitsRequest
-	34, // 71: gossip.v1.CounterService.WatchRecalls:input_type -> gossip.v1.CounterServiceWatchRecallsRequest
-	14, // 72: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
-	16, // 73: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
-	18, // 74: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
-	20, // 75: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
-	22, // 76: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
-	24, // 77: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
-	3,  // 78: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
-	5,  // 79: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
-	7,  // 80: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
-	9,  // 81: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
-	11, // 82: gossip.v1.CounterService.Compact:output_type -> gossip.v1.CounterServiceCompactResponse
-	13, // 83: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
-	29, // 84: gossip.v1.CounterService.LimitBatch:output_type -> gossip.v1.CounterServiceLimitBatchResponse
-	33, // 85: gossip.v1.CounterService.ReportHits:output_type -> gossip.v1.CounterServiceReportHitsResponse
-	35, // 86: gossip.v1.CounterService.WatchRecalls:output_type -> gossip.v1.CounterServiceWatchRecallsResponse
-	15, // 87: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
-	17, // 88: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
-	19, // 89: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
-	21, // 90: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
-	23, // 91: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
-	25, // 92: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
-	78, // [78:93] is the sub-list for method output_type
-	63, // [63:78] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	39, // 8: gossip.v1.CounterServiceResetRequest.session:type_name -> gossip.v1.Session
+	40, // 9: gossip.v1.CounterServiceResetRequest.durability:type_name -> gossip.v1.Durability
+	39, // 10: gossip.v1.CounterServiceResetResponse.session:type_name -> gossip.v1.Session
+	40, // 11: gossip.v1.CounterServiceResetResponse.durability:type_name -> gossip.v1.Durability
+	39, // 12: gossip.v1.CounterServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	40, // 13: gossip.v1.CounterServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	39, // 14: gossip.v1.CounterServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	40, // 15: gossip.v1.CounterServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	10, // 16: gossip.v1.CounterServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeletedCounter
+	39, // 17: gossip.v1.CounterServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
+	40, // 18: gossip.v1.CounterServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
+	39, // 19: gossip.v1.CounterServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
+	40, // 20: gossip.v1.CounterServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
+	39, // 21: gossip.v1.CounterServiceCompactRequest.session:type_name -> gossip.v1.Session
+	40, // 22: gossip.v1.CounterServiceCompactRequest.durability:type_name -> gossip.v1.Durability
+	39, // 23: gossip.v1.CounterServiceCompactResponse.session:type_name -> gossip.v1.Session
+	40, // 24: gossip.v1.CounterServiceCompactResponse.durability:type_name -> gossip.v1.Durability
+	41, // 25: gossip.v1.CounterServiceLimitRequest.window:type_name -> google.protobuf.Duration
+	39, // 26: gossip.v1.CounterServiceLimitRequest.session:type_name -> gossip.v1.Session
+	40, // 27: gossip.v1.CounterServiceLimitRequest.durability:type_name -> gossip.v1.Durability
+	39, // 28: gossip.v1.CounterServiceLimitResponse.session:type_name -> gossip.v1.Session
+	40, // 29: gossip.v1.CounterServiceLimitResponse.durability:type_name -> gossip.v1.Durability
+	41, // 30: gossip.v1.CounterServiceLimitResponse.reset_after:type_name -> google.protobuf.Duration
+	41, // 31: gossip.v1.CounterServiceAddWindowRequest.window:type_name -> google.protobuf.Duration
+	41, // 32: gossip.v1.CounterServiceAddWindowRequest.keep:type_name -> google.protobuf.Duration
+	39, // 33: gossip.v1.CounterServiceAddWindowRequest.session:type_name -> gossip.v1.Session
+	40, // 34: gossip.v1.CounterServiceAddWindowRequest.durability:type_name -> gossip.v1.Durability
+	39, // 35: gossip.v1.CounterServiceAddWindowResponse.session:type_name -> gossip.v1.Session
+	40, // 36: gossip.v1.CounterServiceAddWindowResponse.durability:type_name -> gossip.v1.Durability
+	1,  // 37: gossip.v1.CounterServiceAddWindowResponse.counter:type_name -> gossip.v1.Counter
+	41, // 38: gossip.v1.CounterServiceGetWindowRequest.window:type_name -> google.protobuf.Duration
+	39, // 39: gossip.v1.CounterServiceGetWindowRequest.session:type_name -> gossip.v1.Session
+	1,  // 40: gossip.v1.CounterServiceGetWindowResponse.counter:type_name -> gossip.v1.Counter
+	39, // 41: gossip.v1.CounterServiceGetWindowResponse.session:type_name -> gossip.v1.Session
+	42, // 42: gossip.v1.CounterServiceGetWindowResponse.end_time:type_name -> google.protobuf.Timestamp
+	41, // 43: gossip.v1.CounterServiceResetWindowRequest.window:type_name -> google.protobuf.Duration
+	39, // 44: gossip.v1.CounterServiceResetWindowRequest.session:type_name -> gossip.v1.Session
+	40, // 45: gossip.v1.CounterServiceResetWindowRequest.durability:type_name -> gossip.v1.Durability
+	39, // 46: gossip.v1.CounterServiceResetWindowResponse.session:type_name -> gossip.v1.Session
+	40, // 47: gossip.v1.CounterServiceResetWindowResponse.durability:type_name -> gossip.v1.Durability
+	41, // 48: gossip.v1.CounterServiceListWindowRequest.window:type_name -> google.protobuf.Duration
+	39, // 49: gossip.v1.CounterServiceListWindowRequest.session:type_name -> gossip.v1.Session
+	1,  // 50: gossip.v1.CounterServiceListWindowResponse.counters:type_name -> gossip.v1.Counter
+	41, // 51: gossip.v1.CounterServiceListWindowResponse.window_lengths:type_name -> google.protobuf.Duration
+	39, // 52: gossip.v1.CounterServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 53: gossip.v1.CounterServiceListResponse.counters:type_name -> gossip.v1.Counter
+	39, // 54: gossip.v1.CounterServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 55: gossip.v1.CounterServiceWatchResponse.kind:type_name -> gossip.v1.CounterEventKind
+	1,  // 56: gossip.v1.CounterServiceWatchResponse.counter:type_name -> gossip.v1.Counter
+	1,  // 57: gossip.v1.CounterServiceWatchResponse.old_counter:type_name -> gossip.v1.Counter
+	43, // 58: gossip.v1.CounterServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	42, // 59: gossip.v1.CounterServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	44, // 60: gossip.v1.CounterServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	28, // 61: gossip.v1.CounterServiceWatchResponse.batch:type_name -> gossip.v1.CounterServiceWatchResponse
+	41, // 62: gossip.v1.LimitEntry.window:type_name -> google.protobuf.Duration
+	41, // 63: gossip.v1.LimitOutcome.reset_after:type_name -> google.protobuf.Duration
+	29, // 64: gossip.v1.CounterServiceLimitBatchRequest.entries:type_name -> gossip.v1.LimitEntry
+	30, // 65: gossip.v1.CounterServiceLimitBatchResponse.outcomes:type_name -> gossip.v1.LimitOutcome
+	33, // 66: gossip.v1.CounterServiceReportHitsRequest.reports:type_name -> gossip.v1.HitReport
+	34, // 67: gossip.v1.CounterServiceReportHitsResponse.allowances:type_name -> gossip.v1.Allowance
+	2,  // 68: gossip.v1.CounterService.Get:input_type -> gossip.v1.CounterServiceGetRequest
+	4,  // 69: gossip.v1.CounterService.Add:input_type -> gossip.v1.CounterServiceAddRequest
+	6,  // 70: gossip.v1.CounterService.Reset:input_type -> gossip.v1.CounterServiceResetRequest
+	8,  // 71: gossip.v1.CounterService.Delete:input_type -> gossip.v1.CounterServiceDeleteRequest
+	11, // 72: gossip.v1.CounterService.DeleteMany:input_type -> gossip.v1.CounterServiceDeleteManyRequest
+	13, // 73: gossip.v1.CounterService.Compact:input_type -> gossip.v1.CounterServiceCompactRequest
+	15, // 74: gossip.v1.CounterService.Limit:input_type -> gossip.v1.CounterServiceLimitRequest
+	31, // 75: gossip.v1.CounterService.LimitBatch:input_type -> gossip.v1.CounterServiceLimitBatchRequest
+	35, // 76: gossip.v1.CounterService.ReportHits:input_type -> gossip.v1.CounterServiceReportHitsRequest
+	37, // 77: gossip.v1.CounterService.WatchRecalls:input_type -> gossip.v1.CounterServiceWatchRecallsRequest
+	17, // 78: gossip.v1.CounterService.AddWindow:input_type -> gossip.v1.CounterServiceAddWindowRequest
+	19, // 79: gossip.v1.CounterService.GetWindow:input_type -> gossip.v1.CounterServiceGetWindowRequest
+	21, // 80: gossip.v1.CounterService.ResetWindow:input_type -> gossip.v1.CounterServiceResetWindowRequest
+	23, // 81: gossip.v1.CounterService.ListWindow:input_type -> gossip.v1.CounterServiceListWindowRequest
+	25, // 82: gossip.v1.CounterService.List:input_type -> gossip.v1.CounterServiceListRequest
+	27, // 83: gossip.v1.CounterService.Watch:input_type -> gossip.v1.CounterServiceWatchRequest
+	3,  // 84: gossip.v1.CounterService.Get:output_type -> gossip.v1.CounterServiceGetResponse
+	5,  // 85: gossip.v1.CounterService.Add:output_type -> gossip.v1.CounterServiceAddResponse
+	7,  // 86: gossip.v1.CounterService.Reset:output_type -> gossip.v1.CounterServiceResetResponse
+	9,  // 87: gossip.v1.CounterService.Delete:output_type -> gossip.v1.CounterServiceDeleteResponse
+	12, // 88: gossip.v1.CounterService.DeleteMany:output_type -> gossip.v1.CounterServiceDeleteManyResponse
+	14, // 89: gossip.v1.CounterService.Compact:output_type -> gossip.v1.CounterServiceCompactResponse
+	16, // 90: gossip.v1.CounterService.Limit:output_type -> gossip.v1.CounterServiceLimitResponse
+	32, // 91: gossip.v1.CounterService.LimitBatch:output_type -> gossip.v1.CounterServiceLimitBatchResponse
+	36, // 92: gossip.v1.CounterService.ReportHits:output_type -> gossip.v1.CounterServiceReportHitsResponse
+	38, // 93: gossip.v1.CounterService.WatchRecalls:output_type -> gossip.v1.CounterServiceWatchRecallsResponse
+	18, // 94: gossip.v1.CounterService.AddWindow:output_type -> gossip.v1.CounterServiceAddWindowResponse
+	20, // 95: gossip.v1.CounterService.GetWindow:output_type -> gossip.v1.CounterServiceGetWindowResponse
+	22, // 96: gossip.v1.CounterService.ResetWindow:output_type -> gossip.v1.CounterServiceResetWindowResponse
+	24, // 97: gossip.v1.CounterService.ListWindow:output_type -> gossip.v1.CounterServiceListWindowResponse
+	26, // 98: gossip.v1.CounterService.List:output_type -> gossip.v1.CounterServiceListResponse
+	28, // 99: gossip.v1.CounterService.Watch:output_type -> gossip.v1.CounterServiceWatchResponse
+	84, // [84:100] is the sub-list for method output_type
+	68, // [68:84] is the sub-list for method input_type
+	68, // [68:68] is the sub-list for extension type_name
+	68, // [68:68] is the sub-list for extension extendee
+	0,  // [0:68] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_counter_proto_init() }
@@ -3126,16 +3326,16 @@ func file_gossip_v1_counter_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
-	file_gossip_v1_counter_proto_msgTypes[11].OneofWrappers = []any{}
-	file_gossip_v1_counter_proto_msgTypes[13].OneofWrappers = []any{}
-	file_gossip_v1_counter_proto_msgTypes[25].OneofWrappers = []any{}
+	file_gossip_v1_counter_proto_msgTypes[14].OneofWrappers = []any{}
+	file_gossip_v1_counter_proto_msgTypes[16].OneofWrappers = []any{}
+	file_gossip_v1_counter_proto_msgTypes[28].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_counter_proto_rawDesc), len(file_gossip_v1_counter_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   35,
+			NumMessages:   38,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

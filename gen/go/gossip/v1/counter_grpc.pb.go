@@ -23,6 +23,7 @@ const (
 	CounterService_Add_FullMethodName          = "/gossip.v1.CounterService/Add"
 	CounterService_Reset_FullMethodName        = "/gossip.v1.CounterService/Reset"
 	CounterService_Delete_FullMethodName       = "/gossip.v1.CounterService/Delete"
+	CounterService_DeleteMany_FullMethodName   = "/gossip.v1.CounterService/DeleteMany"
 	CounterService_Compact_FullMethodName      = "/gossip.v1.CounterService/Compact"
 	CounterService_Limit_FullMethodName        = "/gossip.v1.CounterService/Limit"
 	CounterService_LimitBatch_FullMethodName   = "/gossip.v1.CounterService/LimitBatch"
@@ -58,6 +59,9 @@ type CounterServiceClient interface {
 	// Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
 	// `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
 	Delete(ctx context.Context, in *CounterServiceDeleteRequest, opts ...grpc.CallOption) (*CounterServiceDeleteResponse, error)
+	// Deletes up to 100 counters, each as Delete does, with one write to the disk. An invalid key fails the call before
+	// anything is deleted.
+	DeleteMany(ctx context.Context, in *CounterServiceDeleteManyRequest, opts ...grpc.CallOption) (*CounterServiceDeleteManyResponse, error)
 	// Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
 	// INVALID_ARGUMENT unless this node is the oldest member, is in sync, and has a majority.
 	Compact(ctx context.Context, in *CounterServiceCompactRequest, opts ...grpc.CallOption) (*CounterServiceCompactResponse, error)
@@ -133,6 +137,16 @@ func (c *counterServiceClient) Delete(ctx context.Context, in *CounterServiceDel
 	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
 	out := new(CounterServiceDeleteResponse)
 	err := c.cc.Invoke(ctx, CounterService_Delete_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *counterServiceClient) DeleteMany(ctx context.Context, in *CounterServiceDeleteManyRequest, opts ...grpc.CallOption) (*CounterServiceDeleteManyResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(CounterServiceDeleteManyResponse)
+	err := c.cc.Invoke(ctx, CounterService_DeleteMany_FullMethodName, in, out, cOpts...)
 	if err != nil {
 		return nil, err
 	}
@@ -289,6 +303,9 @@ type CounterServiceServer interface {
 	// Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
 	// `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
 	Delete(context.Context, *CounterServiceDeleteRequest) (*CounterServiceDeleteResponse, error)
+	// Deletes up to 100 counters, each as Delete does, with one write to the disk. An invalid key fails the call before
+	// anything is deleted.
+	DeleteMany(context.Context, *CounterServiceDeleteManyRequest) (*CounterServiceDeleteManyResponse, error)
 	// Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
 	// INVALID_ARGUMENT unless this node is the oldest member, is in sync, and has a majority.
 	Compact(context.Context, *CounterServiceCompactRequest) (*CounterServiceCompactResponse, error)
@@ -341,6 +358,9 @@ func (UnimplementedCounterServiceServer) Reset(context.Context, *CounterServiceR
 }
 func (UnimplementedCounterServiceServer) Delete(context.Context, *CounterServiceDeleteRequest) (*CounterServiceDeleteResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Delete not implemented")
+}
+func (UnimplementedCounterServiceServer) DeleteMany(context.Context, *CounterServiceDeleteManyRequest) (*CounterServiceDeleteManyResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeleteMany not implemented")
 }
 func (UnimplementedCounterServiceServer) Compact(context.Context, *CounterServiceCompactRequest) (*CounterServiceCompactResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method Compact not implemented")
@@ -464,6 +484,24 @@ func _CounterService_Delete_Handler(srv interface{}, ctx context.Context, dec fu
 	}
 	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
 		return srv.(CounterServiceServer).Delete(ctx, req.(*CounterServiceDeleteRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _CounterService_DeleteMany_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(CounterServiceDeleteManyRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(CounterServiceServer).DeleteMany(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: CounterService_DeleteMany_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(CounterServiceServer).DeleteMany(ctx, req.(*CounterServiceDeleteManyRequest))
 	}
 	return interceptor(ctx, in, info, handler)
 }
@@ -674,6 +712,10 @@ var CounterService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "Delete",
 			Handler:    _CounterService_Delete_Handler,
+		},
+		{
+			MethodName: "DeleteMany",
+			Handler:    _CounterService_DeleteMany_Handler,
 		},
 		{
 			MethodName: "Compact",

@@ -369,6 +369,96 @@ class CounterServiceDeleteResponse(_message.Message):
 Global___CounterServiceDeleteResponse: _TypeAlias = CounterServiceDeleteResponse  # noqa: Y015
 
 @_typing.final
+class DeletedCounter(_message.Message):
+    """One counter of DeleteMany."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    KEY_FIELD_NUMBER: _builtins.int
+    key: _builtins.str
+    """The key: UTF-8, 1 to 512 bytes."""
+    def __init__(
+        self,
+        *,
+        key: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["key", b"key"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DeletedCounter: _TypeAlias = DeletedCounter  # noqa: Y015
+
+@_typing.final
+class CounterServiceDeleteManyRequest(_message.Message):
+    """Request of DeleteMany."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ENTRIES_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
+    """The durability that the deletes must have before the node responds. Default: the highest that the node offers."""
+    @_builtins.property
+    def entries(self) -> _containers.RepeatedCompositeFieldContainer[Global___DeletedCounter]:
+        """The counters to delete: 1 to 100."""
+
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
+        """The node waits for this session's writes first, as a read does. Absent: no wait."""
+
+    def __init__(
+        self,
+        *,
+        entries: _abc.Iterable[Global___DeletedCounter] | None = ...,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "entries", b"entries", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CounterServiceDeleteManyRequest: _TypeAlias = CounterServiceDeleteManyRequest  # noqa: Y015
+
+@_typing.final
+class CounterServiceDeleteManyResponse(_message.Message):
+    """Response of DeleteMany."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    DURABILITY_FIELD_NUMBER: _builtins.int
+    FOUND_FIELD_NUMBER: _builtins.int
+    durability: _common_pb2.Durability.ValueType
+    """The durability of the write, which is at least the requested one."""
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
+        """Session token of all these deletes, and of the earlier deletes of counters that were deleted already."""
+
+    @_builtins.property
+    def found(self) -> _containers.RepeatedScalarFieldContainer[_builtins.bool]:
+        """For each entry in order, whether the node had the counter. A repeated key is false."""
+
+    def __init__(
+        self,
+        *,
+        session: _common_pb2.Session | None = ...,
+        durability: _common_pb2.Durability.ValueType = ...,
+        found: _abc.Iterable[_builtins.bool] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["durability", b"durability", "found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CounterServiceDeleteManyResponse: _TypeAlias = CounterServiceDeleteManyResponse  # noqa: Y015
+
+@_typing.final
 class CounterServiceCompactRequest(_message.Message):
     """Request of Compact."""
 

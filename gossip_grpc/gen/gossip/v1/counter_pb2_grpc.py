@@ -60,6 +60,11 @@ class CounterServiceStub:
                 request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteResponse.FromString,
                 _registered_method=True)
+        self.DeleteMany = channel.unary_unary(
+                '/gossip.v1.CounterService/DeleteMany',
+                request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteManyRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteManyResponse.FromString,
+                _registered_method=True)
         self.Compact = channel.unary_unary(
                 '/gossip.v1.CounterService/Compact',
                 request_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceCompactRequest.SerializeToString,
@@ -152,6 +157,14 @@ class CounterServiceServicer:
     def Delete(self, request, context):
         """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
         `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeleteMany(self, request, context):
+        """Deletes up to 100 counters, each as Delete does, with one write to the disk. An invalid key fails the call before
+        anything is deleted.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -265,6 +278,11 @@ def add_CounterServiceServicer_to_server(servicer, server):
                     servicer.Delete,
                     request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteResponse.SerializeToString,
+            ),
+            'DeleteMany': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeleteMany,
+                    request_deserializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteManyRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteManyResponse.SerializeToString,
             ),
             'Compact': grpc.unary_unary_rpc_method_handler(
                     servicer.Compact,
@@ -436,6 +454,33 @@ class CounterService:
             '/gossip.v1.CounterService/Delete',
             gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteRequest.SerializeToString,
             gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeleteMany(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.CounterService/DeleteMany',
+            gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteManyRequest.SerializeToString,
+            gossip_dot_v1_dot_counter__pb2.CounterServiceDeleteManyResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -53,6 +53,10 @@ class CounterServiceStub:
     """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
     `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
     """
+    DeleteMany: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceDeleteManyRequest, _counter_pb2.CounterServiceDeleteManyResponse]
+    """Deletes up to 100 counters, each as Delete does, with one write to the disk. An invalid key fails the call before
+    anything is deleted.
+    """
     Compact: _grpc.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceCompactRequest, _counter_pb2.CounterServiceCompactResponse]
     """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
     INVALID_ARGUMENT unless this node is the oldest member, is in sync, and has a majority.
@@ -116,6 +120,10 @@ class CounterServiceAsyncStub(CounterServiceStub):
     Delete: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceDeleteRequest, _counter_pb2.CounterServiceDeleteResponse]  # type: ignore[assignment]
     """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
     `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
+    """
+    DeleteMany: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceDeleteManyRequest, _counter_pb2.CounterServiceDeleteManyResponse]  # type: ignore[assignment]
+    """Deletes up to 100 counters, each as Delete does, with one write to the disk. An invalid key fails the call before
+    anything is deleted.
     """
     Compact: _aio.UnaryUnaryMultiCallable[_counter_pb2.CounterServiceCompactRequest, _counter_pb2.CounterServiceCompactResponse]  # type: ignore[assignment]
     """Folds up to 200 shares of past members into one, which keeps the value. Repeat it until none is folded. Fails with
@@ -201,6 +209,16 @@ class CounterServiceServicer(metaclass=_abc_1.ABCMeta):
     ) -> _typing.Union[_counter_pb2.CounterServiceDeleteResponse, _abc.Awaitable[_counter_pb2.CounterServiceDeleteResponse]]:
         """Deletes a counter. It immediately reads as 0 and leaves listings, and its records are freed after
         `tombstone_retention`. Increments that this node has not seen yet survive. A retry may delete later increments.
+        """
+
+    @_abc_1.abstractmethod
+    def DeleteMany(
+        self,
+        request: _counter_pb2.CounterServiceDeleteManyRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_counter_pb2.CounterServiceDeleteManyResponse, _abc.Awaitable[_counter_pb2.CounterServiceDeleteManyResponse]]:
+        """Deletes up to 100 counters, each as Delete does, with one write to the disk. An invalid key fails the call before
+        anything is deleted.
         """
 
     @_abc_1.abstractmethod

@@ -19,13 +19,16 @@ from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
 from gossip_grpc.node.server.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.limiters import LimiterCalls
-from gossip_grpc.node.server.servicers.removals import write_removal
+from gossip_grpc.node.server.servicers.removals import write_batch_removal, write_removal
 from gossip_grpc.node.watch.views import CounterView, iter_keys
 from gossip_grpc.node.wire import common
 from gossip_grpc.process.security.access import Data
 
 MAX_LIMIT_ENTRIES = 1_000
 """The most entries in one LimitBatch call."""
+
+MAX_DELETE_ENTRIES = 100
+"""The most entries in one DeleteMany call. Each counter has a record for every node that has added to it."""
 
 LAGGING_DISK_WAIT = 0.25
 """The most seconds for which a hit waits for a lagging disk."""
@@ -103,6 +106,22 @@ class CounterServicer(counter_pb2_grpc.CounterServiceServicer):
             return pb.CounterServiceDeleteResponse(found=found), self._list_resets(request.key)
 
         return await write_removal(self._node, request, context, delete)
+
+    async def DeleteMany(
+        self, request: pb.CounterServiceDeleteManyRequest, context: Any
+    ) -> pb.CounterServiceDeleteManyResponse:
+        def delete(now: float) -> tuple[pb.CounterServiceDeleteManyResponse, list[Dot]]:
+            if not 1 <= (count := len(request.entries)) <= MAX_DELETE_ENTRIES:
+                raise LocalError(f"entries has {count} items; give 1 to {MAX_DELETE_ENTRIES}", field="entries")
+            keys = [entry.key for entry in request.entries]
+            for index, key in enumerate(keys):
+                self._node.limits.check_key(key, f"entries[{index}].key", held=True)
+            distinct = dict.fromkeys(keys)
+            deleted = {record.slot[0]: True for record in self._writes.delete_counters(distinct, now)}
+            response = pb.CounterServiceDeleteManyResponse(found=[deleted.pop(key, False) for key in keys])
+            return response, [dot for key in distinct for dot in self._list_resets(key)]
+
+        return await write_batch_removal(self._node, request, context, delete)
 
     def _list_resets(self, key: CounterKey) -> list[Dot]:
         """Return the resets of a counter, old or new, because a repeated reset must be in the session too."""

@@ -18,7 +18,7 @@ from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.crdt.received_events import range_of
 from gossip_grpc.core.model.limits import MAX_BATCH, MAX_ELEMENTS, MAX_TOPICS, RESERVED_PREFIX, is_internal_key
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, Value, value_sort_key
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Record, Value, value_sort_key
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError, NotFoundError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import (
@@ -40,7 +40,7 @@ from gossip_grpc.node.server.history.recorder import HistoryRecorder
 from gossip_grpc.node.server.methods import client_of
 from gossip_grpc.node.server.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import LIST_BATCH_SIZE, RunningNode, fill_page
-from gossip_grpc.node.server.servicers.removals import write_removal
+from gossip_grpc.node.server.servicers.removals import cover_earlier_writes, write_batch_removal, write_removal
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.views import EventView, KeyValueView, SetView, iter_keys
 from gossip_grpc.node.wire import common
@@ -198,24 +198,12 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             for index, key in enumerate(keys):
                 self._check_client_key(key, f"entries[{index}].key")
             found, dots = self._delete_keys(keys, now)
-            store = self._node.engine.store
-            for dot in sorted(dots):
-                # An old tombstone can stand for its writer's earlier writes only if this node has all of those.
-                if dot.origin == store.origin or dot.sequence <= store.coverage.sequence(dot.origin):
-                    ends[dot.origin] = dot
-                else:
-                    above_gaps.append(dot)
             response = kv_pb2.KeyValueServiceDeleteManyResponse(found=found)
             if len(dots) < len(set(keys)):
-                common.add_purged_writes(response.session, store)
-            return response, list(ends.values())
+                common.add_purged_writes(response.session, self._node.engine.store)
+            return response, dots
 
-        ends: dict[Origin, Dot] = {}
-        above_gaps: list[Dot] = []
-        response = await self._node.write(request, context, delete)
-        _cover_earlier_writes(response.session)
-        common.fill_session(response.session, above_gaps, response.session.clock)
-        return response
+        return await write_batch_removal(self._node, request, context, delete)
 
     def _delete_keys(self, keys: list[str], now: float) -> tuple[list[bool], list[Dot]]:
         """Delete keys. Returns whether each had a value, and the dots of their tombstones, old or new."""
@@ -303,16 +291,10 @@ def _check_flags(node: RunningNode, puts: Iterable[Any]) -> None:
         require_upgraded_members(store, "an entry with flags")
 
 
-def _cover_earlier_writes(session: common_pb2.Session) -> None:
-    """Let the dot of a batch's last write stand for all of this node's writes up to it, which keeps the token small."""
-    session.complete.extend(session.dots)
-    del session.dots[:]
-
-
 def _encode_upload_session(node: RunningNode, last: list[Record]) -> common_pb2.Session:
     """Return the token of an upload, from its last write."""
     session = common.encode_session([record.dot for record in last], node.engine.store.clock.time)
-    _cover_earlier_writes(session)
+    cover_earlier_writes(session)
     return session
 
 
