@@ -122,6 +122,7 @@ class Receipt:
         self.has_writes = self.has_unknown_write = False
         self._unconfirmed = UnconfirmedEvents()
         self._log = WriteLog()
+        self._last_confirmed = _WaitRequest()
 
     def add(self, token: Session) -> None:
         """Add the token of a write."""
@@ -144,7 +145,7 @@ class Receipt:
         Raises:
             SessionLostError: the outcome of a write is unknown, or the log may have forgotten one.
         """
-        if self.has_unknown_write or len(self._log.summarize().complete) >= MAX_ENTRIES:
+        if self.has_unknown_write or self._may_have_forgotten(request):
             cause = "has ended with an unknown outcome" if self.has_unknown_write else "no longer fits into the receipt"
             raise SessionLostError(
                 f"a write {cause}, so no wait for copies can prove it. {LOSS_ADVICE}",
@@ -156,6 +157,17 @@ class Receipt:
     def on_confirmed(self, request: _WaitRequest) -> None:
         """Record a wait that has succeeded."""
         self._unconfirmed.on_confirmed(request)
+        self._last_confirmed = request
+
+    def _may_have_forgotten(self, request: _WaitRequest) -> bool:
+        """A full log drops its oldest origins, which are proved if the last wait has confirmed the oldest one left."""
+        complete, last = self._log.summarize().complete, self._last_confirmed
+        if len(complete) < MAX_ENTRIES:
+            return False
+        return (
+            _find_demand(last) != _find_demand(request)
+            or complete[0] not in Session.from_message(last.session).complete
+        )
 
 
 def _find_demand(request: _WaitRequest) -> Demand:

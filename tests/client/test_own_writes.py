@@ -1,5 +1,8 @@
 """The record of a client's writes stays small, and loses no write that a wait must prove."""
 
+import pytest
+
+from gossip_grpc import SessionLostError
 from gossip_grpc.client import Dot, Origin, Session
 from gossip_grpc.client.receipts import MAX_BLOCKS, MAX_DEMANDS, MAX_EVENT_GAPS, SEQUENCE_BLOCK, Receipt
 from gossip_grpc.common.session_tokens import MAX_ENTRIES, EventRange
@@ -86,14 +89,15 @@ def publish_at_new_origins(own, runs):
         own.add(Session(1, (Dot(origin, 1),), (), (EventRange(origin, 1, 1),)))
 
 
-def test_a_wait_has_every_unconfirmed_event_or_a_full_list():
+def test_a_wait_has_every_unconfirmed_event_or_fails():
     own = Receipt()
     publish(own, *((one, one) for one in range(1, 300, 2)))
     publish_at_new_origins(own, range(1, MAX_ENTRIES - 1))
     awaited = list_awaited(own)
     assert (len(awaited), awaited[0]) == (MAX_ENTRIES - 1, (1, 299))
     publish_at_new_origins(own, range(MAX_ENTRIES, MAX_ENTRIES + 5))
-    assert len(list_awaited(own)) == MAX_ENTRIES
+    with pytest.raises(SessionLostError, match="no longer fits"):
+        list_awaited(own)
 
 
 def test_confirmed_events_neither_fill_the_list_nor_displace_those_of_the_first_origin():
