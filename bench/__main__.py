@@ -54,7 +54,6 @@ BENCHMARKS: dict[str, Benchmark] = {
         updates.BENCHMARK,
         contention.BENCHMARK,
         locks.BENCHMARK,
-        holds.BENCHMARK,
         stores.BENCHMARK,
         write_budget.BENCHMARK,
         # Many clients
@@ -78,6 +77,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         # Rate limits
         *sites.BENCHMARKS,
         # Without a table
+        holds.BENCHMARK,
         method_growth.BENCHMARK,
         ring.BENCHMARK,
     )
