@@ -41,7 +41,6 @@ def write_with_each_durability(node, session):
             "KeyValueService.Put": key | value | {"node_bound": True},
             "KeyValueService.Delete": key,
             "KeyValueService.PutMany": {"entries": [key | value | {"ttl": DAY, "node_bound": True}]},
-            "KeyValueService.Touch": key | {"ttl": DAY},
             "KeyValueService.DeleteMany": {"entries": [key]},
             "KeyValueService.Apply": {"puts": [key | value | {"ttl": DAY}]},
             "CounterService.Add": key | {"amount": 2},
@@ -248,6 +247,23 @@ def wait_for_copies(node):
         )
 
 
+def use_new_batches(node):
+    for durability in DURABILITIES:
+        node.call(
+            "KeyValueService.Touch", durability, key="new/expiry", ttl=DAY, durability=durability, session={"clock": 1}
+        )
+    node.call("CounterService.Add", "before a batch", key="new/counter", amount=1)
+    batch = {"entries": [{"key": "new/counter"}], "durability": "DURABILITY_MEMORY", "session": {"clock": 1}}
+    node.call("CounterService.DeleteMany", **batch)
+    node.call("CounterService.DeleteMany", "on the disk", **batch | {"durability": "DURABILITY_DISK"})
+    holds = [node.call("LockService.Lock", name, name=f"new/{name}", holder="both") for name in ("first", "second")]
+    if all(holds):
+        first, second = (one.hold.token for one in holds)
+        node.call(
+            "LockService.Lock", "both", name="new/first", token=first, more_names=["new/second"], more_tokens=[second]
+        )
+
+
 def use_new_fields(node):
     """The last release leaves these calls out, so nothing else may read their writes."""
     put = {"key": "new/expiry", "value": text(""), "ttl": DAY, "expire_time": format_time(12)}
@@ -257,9 +273,7 @@ def use_new_fields(node):
     node.call("KeyValueService.Put", "with flags", **flagged)
     node.call("KeyValueService.PutMany", "with flags", entries=[flagged])
     node.call("KeyValueService.Apply", "with flags", puts=[flagged])
-    node.call("CounterService.Add", "before a batch", key="new/counter", amount=1)
-    batch = {"entries": [{"key": "new/counter"}], "durability": "DURABILITY_MEMORY", "session": {"clock": 1}}
-    node.call("CounterService.DeleteMany", **batch)
+    use_new_batches(node)
     node.call("KeyValueService.List", "linearizable", prefix="new/flags", linearizable=True)
     registration = {"service": "new", "address": "127.0.0.1", "port": 9005, "holder": "unique"}
     node.call("DiscoveryService.Hold", "with a unique holder", 1, registration=registration, is_holder_unique=True)

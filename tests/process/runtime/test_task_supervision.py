@@ -227,6 +227,7 @@ async def test_every_background_task_recovers_from_an_error_at_any_await(
     expected = kinds()
     async with asyncio.timeout(DEADLINE), cluster(tmp_path, monkeypatch) as (a, b, take):
         take(signal.SIGHUP)
+        await a.renew("named", 4, address="localhost", ttl=600)
         streams = a.watch_service("web"), a.running.heartbeats.watch_node("", can_rebalance=False)
         for stream in streams:
             await anext(stream)
