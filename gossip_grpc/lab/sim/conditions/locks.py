@@ -35,6 +35,9 @@ LATE_SECONDS = 1.0
 MAX_TRANSIT, ORDER_TOLERANCE = 0.1, 0.15
 """Seconds in which a waiter's messages must arrive, and by which it must be earlier, for its order to be checked."""
 
+RESULT_SUFFIX = "-result"
+"""Ends the key that a late holder writes. That succeeds if its release has failed, and its hold still lasts."""
+
 TRY_ONLY, CANCEL = "try", "cancel"
 """The options of a client that never joins a queue, and of one that cancels its first call after `seconds`."""
 
@@ -51,6 +54,7 @@ class _Holder:
         refused_at: when that call ended without the lock, if it was to keep its place.
         passed_at: when that member last served a later waiter, while this one was not in its queue.
         is_slow: whether one of its messages was.
+        is_served: whether a group has a grant for its last call, whose response may still be on its way.
         cancelled: its calls that a cancellation has reached.
     """
 
@@ -70,6 +74,7 @@ class _Holder:
     refused_at: float = -inf
     passed_at: float = -inf
     is_slow: bool = False
+    is_served: bool = False
     has_given_up: bool = False
     cancel_call: Callable[[], None] = lambda: None
     cancelled: set[object] = field(default_factory=set)
@@ -82,7 +87,7 @@ class _Holder:
 
     def build_change(self, action: LockAction) -> Change:
         hold = Hold(self.token, holder=self.ident if action is LockAction.RELEASE else "")
-        puts = [PutEntry(f"{self.name}-result", self.ident)] if action is LockAction.CHECK else []
+        puts = [PutEntry(self.name + RESULT_SUFFIX, self.ident)] if action is LockAction.CHECK else []
         return Change([], puts, [], locks=(LockRequest(self.name, action, hold),))
 
 
@@ -113,7 +118,7 @@ class LockWorkload:
 
     def _acquire(self, holder: _Holder) -> None:
         world, sent_at = self._world, self._world.now
-        change = holder.build_acquisition(sent_at)
+        change, holder.is_served = holder.build_acquisition(sent_at), False
 
         def on_outcome(outcome: Outcome) -> None:
             if holder.has_given_up:
@@ -150,6 +155,7 @@ class LockWorkload:
         queues, now = host.protocol.engine.conditions.groups.locks.queues, self._world.now
         if call in holder.cancelled:
             self._violations.append(f"locks: {holder.name} was granted to a cancelled call at {now:.3f} s")
+        holder.is_served = True
         if holder.token == decode_hold(records[0]).token:
             return
         for other in self._holders:
@@ -157,7 +163,7 @@ class LockWorkload:
                 continue
             if queues.find_waiter(holder.name, other.ident) is not None and not other.is_slow:
                 self._violations.append(f"locks: {holder.name} at {holder.node} has passed a waiter at {now:.3f} s")
-            elif other.member == host.name:
+            elif other.member == host.name and not other.is_served:
                 other.passed_at = now
                 self._check_kept_place(other)
 
