@@ -250,7 +250,12 @@ def wait_for_copies(node):
 def use_new_batches(node):
     for durability in DURABILITIES:
         node.call(
-            "KeyValueService.Touch", durability, key="new/expiry", ttl=DAY, durability=durability, session={"clock": 1}
+            "KeyValueService.Touch",
+            durability,
+            key="new/expiry",
+            ttl="60s",
+            durability=durability,
+            session={"clock": 1},
         )
     node.call("CounterService.Add", "before a batch", key="new/counter", amount=1)
     batch = {"entries": [{"key": "new/counter"}], "durability": "DURABILITY_MEMORY", "session": {"clock": 1}}
