@@ -71,6 +71,14 @@ async def wait_for_output(machine: Machine, command: str, text: str) -> None:
             await asyncio.sleep(0.1)
 
 
+async def prepare_pair(site: Site):
+    """A new cluster waits for all its listed voters, so these two machines do not list the third."""
+    machines = [await prepare(site) for _ in range(2)]
+    for path in (machine.path(CONFIG) for machine in machines):
+        path.write_text(path.read_text().replace(', "node-3"', ""))
+    return machines
+
+
 async def wait_for_members(machine: Machine, expected: dict[int, str]) -> None:
     """Wait until a node lists exactly these members, by the numbers in their names."""
     async with asyncio.timeout(DEADLINE):
@@ -158,7 +166,7 @@ async def test_a_cluster_is_deployed_changed_rolled_back_and_restored_as_the_gui
 
 @pytest.mark.long
 async def test_a_cluster_is_stopped_gets_tls_and_is_monitored_as_the_guides_say(site: Site) -> None:
-    one, two = machines = [await prepare(site) for _ in range(2)]
+    one, two = machines = await prepare_pair(site)
     secured = [machine.path(CONFIG).read_text() for machine in machines]
     for machine, text in zip(machines, secured, strict=True):
         machine.path(DROP_IN).unlink()
@@ -182,6 +190,7 @@ async def test_a_cluster_is_stopped_gets_tls_and_is_monitored_as_the_guides_say(
         await follow(one, "monitoring.md", "Prometheus and Grafana")
     await wait_for_members(one, {1: "alive", 2: "alive"})
     await wait_for_output(one, "gossip-grpc kv list", "flags/b")
+    await wait_for_output(one, "gossip-grpc kv dump || true", "flags/b")  # a dump needs a node that is in sync
     by_prefix, by_value = read_sessions("sizing.md", "Finding the keys that use the memory")[0].splitlines(
         keepends=True
     )
@@ -196,7 +205,7 @@ async def test_a_cluster_is_stopped_gets_tls_and_is_monitored_as_the_guides_say(
 
 @pytest.mark.long
 async def test_a_cluster_is_wiped_as_the_guide_says(site: Site) -> None:
-    one, two = machines = [await prepare(site) for _ in range(2)]
+    one, two = machines = await prepare_pair(site)
     for machine in machines:
         await follow(machine, "operations.md", "4. Start the nodes")
     await wait_for_members(one, {1: "alive", 2: "alive"})

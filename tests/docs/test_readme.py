@@ -85,7 +85,8 @@ async def test_the_python_programs_run_and_print_what_they_say(tmp_path: Path, m
         ["deploys/web v1.2.3"],
     ]
     batch = "{'config/host': 'db2.internal', 'config/port': '5433'}"
-    assert data == [["3"], ["1", "0"], [batch], ["['ann', 'bot']"]]
+    has_touch = any(".touch(" in program for *_, program in PROGRAMS)
+    assert data == [["3"], ["1", "0"], [batch], ["['ann', 'bot']"], *[["{'user': 'ann'}"]] * has_touch]
     assert rate_limits == [["True 1", "True 0", "False 0"]]
     assert pubsub == [["{'user/2': 'Bob'}"]]
 
