@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import signal
 import time
 from contextlib import AsyncExitStack, suppress
 from itertools import count
@@ -65,7 +63,7 @@ async def _measure() -> list[Measurement]:
         before = server.cpu_seconds()
         await asyncio.sleep(TTL)
         share = 100 * (server.cpu_seconds() - before) / TTL
-        os.kill(server.pids[0], signal.SIGKILL)
+        await server.nodes[0].kill()
         await asyncio.sleep(1.25 * TTL)
         lost = sum(not hold.is_held for hold in holds)
     return [

@@ -15,7 +15,7 @@ from typing import NamedTuple
 
 from bench import processes
 from bench.children import find_free_port, run_process
-from bench.cluster import START_TIMEOUT, Cluster
+from bench.cluster import START_TIMEOUT, Cluster, NodeProcess
 from bench.peers import programs
 from gossip_grpc.client import AsyncClient
 
@@ -35,6 +35,7 @@ class Server(NamedTuple):
     address: str
     pids: list[int]
     all_addresses: Sequence[str] = ()
+    nodes: Sequence[NodeProcess] = ()
 
     def cpu_seconds(self) -> float:
         return sum(map(processes.cpu_seconds, self.pids))
@@ -63,7 +64,7 @@ async def voter_site() -> AsyncIterator[Server]:
             deciding = (await cluster.statuses())[0].deciding_member
             nodes = sorted(cluster.nodes, key=lambda node: node.node_id != deciding)
             addresses = [node.client_address for node in nodes]
-            yield Server(addresses[0], [node.pid for node in nodes], addresses)
+            yield Server(addresses[0], [node.pid for node in nodes], addresses, nodes)
 
 
 @contextlib.asynccontextmanager
