@@ -6,7 +6,7 @@
 | a peer saw it fail | the first accusation, unless an accuser knew the node only from its own disk |
 | it wrote the instance's record | that write, if its clock follows the wall time |
 
-A run that has only restored an instance proves nothing about it, or a crash loop would keep it for ever. So the record
+A run that has only restored an instance proves nothing about it, or a crash loop would keep it forever. So the record
 keeps the start of the first outage until a holder calls.
 """
 

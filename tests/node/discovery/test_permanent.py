@@ -31,7 +31,7 @@ async def test_it_survives_a_restart_and_has_no_deadline(tmp_path):
     async with node:
         await node.wait_ready()
         assert await node.resolve("db") == [before]
-        assert node.registry._state.deadline() == float("inf")  # noqa: SLF001  no test can wait for ever
+        assert node.registry._state.deadline() == float("inf")  # noqa: SLF001  no test can wait forever
         assert node.registry.find_key("main")
         assert await node.deregister("db", 1, **HOST)
         assert not node.registry.find_key("main")

@@ -81,7 +81,7 @@ def test_arbitrary_json_is_a_valid_request_or_a_client_error(kind: Descriptor, d
     names = st.sampled_from([field.json_name for field in kind.fields] or [""])
     raw = data.draw(st.binary() | st.dictionaries(names, anything).map(json.dumps).map(str.encode))
     for is_strict in (True, False):
-        with contextlib.suppress(ValueError, RecursionError):  # of which the caller is told
+        with contextlib.suppress(ValueError, RecursionError):  # the caller receives these as errors
             assert isinstance(from_json(GetMessageClass(kind), raw, is_strict=is_strict), Message)
 
 

@@ -15,9 +15,9 @@ from gossip_grpc.node.wire import common
 
 
 async def write_removal[M: Message](
-    node: RunningNode, request: Any, context: Any, verb: Callable[[float], tuple[M, Sequence[Dot]]]
+    node: RunningNode, request: Any, context: Any, write: Callable[[float], tuple[M, Sequence[Dot]]]
 ) -> M:
-    """Like `RunningNode.write`, for a verb that also returns the dots of the earlier removals.
+    """Like `RunningNode.write`, for a write that also returns the dots of the earlier removals.
 
     Programs read from `dots` whether the call has written. So a call that has not covers the earlier removals in
     `complete`. That is impossible for a removal above a gap, because no node could ever satisfy such a token.
@@ -27,7 +27,7 @@ async def write_removal[M: Message](
     def remove(now: float) -> tuple[M, Sequence[Dot]]:
         store = node.engine.store
         last_write = store.coverage.highest_sequence(store.origin)
-        response, dots = verb(now)
+        response, dots = write(now)
         if store.coverage.highest_sequence(store.origin) == last_write:
             earlier.update(dot for dot in dots if dot.sequence <= store.coverage.sequence(dot.origin))
         return response, [dot for dot in dots if dot not in earlier] if earlier else dots
@@ -43,13 +43,13 @@ async def write_removal[M: Message](
 
 
 async def write_batch_removal[M: Message](
-    node: RunningNode, request: Any, context: Any, verb: Callable[[float], tuple[M, Sequence[Dot]]]
+    node: RunningNode, request: Any, context: Any, write: Callable[[float], tuple[M, Sequence[Dot]]]
 ) -> M:
     """Like `write_removal`, for many keys. The last removal of each origin stands for its earlier ones."""
     above_gaps: list[Dot] = []
 
     def remove(now: float) -> tuple[M, Sequence[Dot]]:
-        response, dots = verb(now)
+        response, dots = write(now)
         store = node.engine.store
         ends: dict[Origin, Dot] = {}
         for dot in sorted(dots):
