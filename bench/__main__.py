@@ -1,7 +1,5 @@
 """`python -m bench`: runs benchmarks, prints a table and writes the numbers as JSON."""
 
-from __future__ import annotations
-
 import argparse
 import json
 import sys

@@ -12,8 +12,6 @@ A *false death* is one that any node records after the office's line has returne
 | GOSSIP_BENCH_SIMULATED_BRANCHES | 200 | the simulated branches |
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

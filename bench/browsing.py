@@ -3,8 +3,6 @@
 The node and its client share this process, so the times include both.
 """
 
-from __future__ import annotations
-
 import statistics
 from collections import defaultdict
 from typing import Any

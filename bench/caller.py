@@ -4,8 +4,6 @@ Each line of standard input names an operation and a number of seconds. The repl
 made in that time, and their median latency in microseconds.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import json

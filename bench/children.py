@@ -1,7 +1,5 @@
 """Ports for the processes of a benchmark, and a watch that ends the benchmark if one of them exits."""
 
-from __future__ import annotations
-
 import os
 import random
 import signal

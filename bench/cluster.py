@@ -3,8 +3,6 @@
 A node's addresses are read from its `node started` log line, so no ports have to be chosen in advance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -4,8 +4,6 @@ Each system has three nodes with disks and default timeouts. Each client has a c
 are spread over the nodes. After a conflict, both kinds of client try again at once with the value in the response.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

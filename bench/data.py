@@ -1,7 +1,5 @@
 """The records that the benchmarks use: registers of short keys with 100 bytes of text."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica.store import Store
 

@@ -3,8 +3,6 @@
 The figure is `write_bytes` of /proc/PID/io, so the temporary directory must be on a disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

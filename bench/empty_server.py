@@ -4,8 +4,6 @@ With a file it is the leader, and responds to each call with a constant. A write
 concurrent writes share, and is then relayed. Without a file it follows the leader, and only reads those messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

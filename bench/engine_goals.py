@@ -1,7 +1,5 @@
 """The nghttp2 engine as a multiple of etcd, beside its targets: unary calls, and a fleet of 1,200 clients."""
 
-from __future__ import annotations
-
 from bench import fleet, stock_calls
 from bench.results import Benchmark, Measurement, at_most, divide_by_median
 

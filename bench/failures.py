@@ -8,8 +8,6 @@
 | GOSSIP_BENCH_PREVIOUS | none | a Python with an earlier release; adds the columns `previous` and `mixed` |
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """Three servers and a fleet of application processes, compared with etcd. The workload is in go-fleet/."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

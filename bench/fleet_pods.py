@@ -3,8 +3,6 @@
 Each line of stdin is a JSON request of go-fleet/python.go. Each line of stdout is a result of the request with that ID.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

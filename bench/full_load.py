@@ -1,7 +1,5 @@
 """What a client that saturates a node does to another client, and to failure detection."""
 
-from __future__ import annotations
-
 import asyncio
 import statistics
 import subprocess

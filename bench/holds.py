@@ -1,7 +1,5 @@
 """What 100,000 held locks cost three voters, whether they outlast a takeover, and the rate of locks under overload."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import AsyncExitStack, suppress

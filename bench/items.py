@@ -4,8 +4,6 @@ Each case has a node of its own. A first portion of items warms up the caches an
 the second portion is the result.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import tempfile

@@ -3,8 +3,6 @@
 Each time begins with the start of the process.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

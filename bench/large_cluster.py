@@ -5,8 +5,6 @@ size. 1,000 members take 1 GB and about eight minutes of CPU time, mostly for th
 and `--crash 0.002`, it takes 12 GB and 25 minutes.
 """
 
-from __future__ import annotations
-
 import argparse
 import gc
 import random

@@ -3,8 +3,6 @@
 The clients are plain HTTP/2 connections that discard what they receive, because gRPC libraries would need gigabytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

@@ -4,8 +4,6 @@ The cluster has three nodes: a daemon, a `Node` and a `BlockingNode`. Each calle
 The callers take turns in short slices, so that a change in the machine's load affects all of them alike.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

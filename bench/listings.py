@@ -4,8 +4,6 @@ The flood comes from a process of its own, which is `python -m bench.listings SY
 process is a second client of the same server, and measures the latency of its gets and puts.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

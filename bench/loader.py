@@ -1,7 +1,5 @@
 """Loads many records into a running cluster quickly, through an embedded node that joins, writes and leaves."""
 
-from __future__ import annotations
-
 from bench import data
 from bench.cluster import Cluster
 from gossip_grpc.node.embedding.node import Node

@@ -4,8 +4,6 @@ Each system has three nodes with disks and default timeouts. Each caller has a
 connection and keys of its own, and the callers are spread over the nodes. The CPU time is that of all three servers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 import sys

@@ -1,7 +1,5 @@
 """Describes the machine and the package versions of a benchmark run."""
 
-from __future__ import annotations
-
 import os
 import platform
 import re

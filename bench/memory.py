@@ -1,7 +1,5 @@
 """Measures a node's memory: when empty, and the overhead per record beyond its key and value."""
 
-from __future__ import annotations
-
 import asyncio
 
 from bench import data

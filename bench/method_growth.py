@@ -5,8 +5,6 @@ thread, whose lines of Python are counted, because that gives the same result on
 too, since a scan inside a built-in function takes only one line.
 """
 
-from __future__ import annotations
-
 import asyncio
 import importlib
 import pkgutil

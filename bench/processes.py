@@ -1,7 +1,5 @@
 """CPU time and memory of a process, and processes that generate CPU load."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import subprocess

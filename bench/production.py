@@ -1,7 +1,5 @@
 """The settings of the Helm chart's production values, for nodes that run outside Kubernetes."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import yaml

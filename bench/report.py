@@ -1,7 +1,5 @@
 """Formats results as tables: with rich on a terminal, as plain columns elsewhere, and for docs/benchmarks/."""
 
-from __future__ import annotations
-
 import re
 import sys
 from collections.abc import Mapping, Sequence

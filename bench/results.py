@@ -1,7 +1,5 @@
 """The results of a benchmark: measurements, their samples and their targets."""
 
-from __future__ import annotations
-
 import statistics
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field, replace

@@ -3,8 +3,6 @@
 `python -m bench.ring FILE.svg` draws the plot of docs/sharding.md. It depends only on hashes.
 """
 
-from __future__ import annotations
-
 import sys
 from bisect import bisect
 from collections import Counter

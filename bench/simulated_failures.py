@@ -1,7 +1,5 @@
 """The failures of bench/failures.py in the simulator, which shows whether its model of the network is realistic."""
 
-from __future__ import annotations
-
 import os
 import random
 

@@ -1,7 +1,5 @@
 """One worker of the benchmarks in sites.py. Each input line has the arguments of `run_load` as JSON."""
 
-from __future__ import annotations
-
 import json
 import random
 import sys

@@ -3,8 +3,6 @@
 Three hosts are three tables, whose nodes talk over loopback with a cluster key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

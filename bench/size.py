@@ -4,8 +4,6 @@
 load on the machine has little effect.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

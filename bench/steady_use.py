@@ -4,8 +4,6 @@
 undone, or a later peak of the memory is a fifth above the first one. It needs Linux, for `prlimit`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

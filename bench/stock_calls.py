@@ -4,8 +4,6 @@ The *floor* is three empty grpc.aio processes (empty_server.py), which shows how
 clusters run at once and take turns, so that a change in the machine's speed affects them alike.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import contextlib

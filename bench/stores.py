@@ -1,7 +1,5 @@
 """Compares the write throughput from one client with that of etcd and Redis."""
 
-from __future__ import annotations
-
 import contextlib
 import sys
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Times code in this process, with the garbage collector configured as in a node."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import time

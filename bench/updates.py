@@ -4,8 +4,6 @@ An update is a local read and a conditional write. The clusters run at once and 
 machine's speed affects them alike. All of them are called with generated stubs on grpc.aio.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import statistics

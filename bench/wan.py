@@ -10,8 +10,6 @@ headers, divided by the bytes of data that the sites lack, so 1 is the physical 
 | GOSSIP_BENCH_SYSTEMS | all | a comma-separated list of columns |
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -1,7 +1,5 @@
 """An etcd cluster on the hosts of wan.py, used through its JSON gateway. It needs a path between all members."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

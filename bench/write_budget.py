@@ -4,8 +4,6 @@ Every node applies every write, so this cost limits the write rate of the whole 
 node takes no client calls. The others share the writes evenly, as the nodes of a large cluster would.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import time

@@ -8,8 +8,6 @@ keys moves.
 Replicas are spread across zones: the first member of every zone ranks before the second member of any zone.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections import Counter

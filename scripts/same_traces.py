@@ -6,8 +6,6 @@ traces are kept in build/same-traces/, where those of a commit are reused.
 
 # ruff: noqa: T201  # a command prints its results
 
-from __future__ import annotations
-
 import argparse
 import hashlib
 import os

@@ -1,7 +1,5 @@
 """Options, profiles and fixtures that several test files share."""
 
-from __future__ import annotations
-
 import gc
 import os
 import shutil

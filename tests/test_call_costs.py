@@ -1,7 +1,5 @@
 """A call must not become more expensive unnoticed. call_costs.py describes the count."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Imports point down the tables of the source map, and the core does no IO."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path
@@ -19,7 +17,6 @@ SHARED = [PACKAGE / f"common/{name}.py" for name in ("backoff", "rate_limit", "r
 OURS = ("gossip_grpc.core", "gossip_grpc.errors", *(f"gossip_grpc.common.{path.stem}" for path in SHARED))
 OTHERS = {"xxhash"}
 PURE = {
-    "__future__",
     "bisect",
     "collections",
     "collections.abc",

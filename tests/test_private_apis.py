@@ -1,7 +1,5 @@
 """Each private name of another library is guarded, and a test fails when that name changes."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

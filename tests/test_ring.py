@@ -1,7 +1,5 @@
 """The ring: who owns a key, how little moves, and that other languages find the same owners."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections import Counter

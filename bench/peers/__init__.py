@@ -3,8 +3,6 @@
 A system whose tools are not installed is skipped with a message. programs.py lists the requirements.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

@@ -1,7 +1,5 @@
 """Runs `gossip-grpc node` as a member of nodes.py. Its events come from its log, so observing it costs nothing."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

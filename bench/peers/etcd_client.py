@@ -1,7 +1,5 @@
 """The few calls of etcd's gRPC API that the benchmarks need, on grpc.aio."""
 
-from __future__ import annotations
-
 import json
 import urllib.request
 from collections.abc import Awaitable, Callable, Iterable

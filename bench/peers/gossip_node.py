@@ -1,7 +1,5 @@
 """A gossip-grpc node that follows the protocol in nodes.py."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 

@@ -3,8 +3,6 @@
 One cluster of each system goes through all phases: idle, writes, the same writes on one core, and a group failure.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

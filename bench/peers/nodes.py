@@ -5,8 +5,6 @@ stdin, one per line, and prints its events: `ready`, `up NAME`, `dead NAME`, and
 receives.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

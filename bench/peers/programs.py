@@ -1,7 +1,5 @@
 """Builds the programs of the compared systems into build/peers/, or reports the missing tool."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

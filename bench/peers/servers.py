@@ -1,7 +1,5 @@
 """The servers whose write throughput is compared: three gossip-grpc nodes, three etcd nodes, and Redis."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import signal

@@ -1,7 +1,5 @@
 """Writes dashboard.json: `.venv/bin/python deploy/grafana/make.py`. The rows go from symptoms to causes."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 from typing import Any

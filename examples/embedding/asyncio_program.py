@@ -7,8 +7,6 @@ r"""A node embedded in an asyncio program: a worker that shares a job counter wi
 On Ctrl-C or SIGTERM the node leaves the cluster gracefully, so that it is not declared dead.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import signal

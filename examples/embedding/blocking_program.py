@@ -7,8 +7,6 @@ r"""A node embedded in blocking code: it runs in a background thread, and any th
 On Ctrl-C or SIGTERM the node leaves the cluster gracefully, so that it is not declared dead.
 """
 
-from __future__ import annotations
-
 import argparse
 import signal
 import sys

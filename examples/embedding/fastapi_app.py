@@ -13,8 +13,6 @@ A second instance that joins the first, configured through the node's GOSSIP_* e
 Run one worker per node: with `--workers`, every process would try to bind the same ports.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import Annotated

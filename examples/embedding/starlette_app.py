@@ -7,8 +7,6 @@
 The node is configured through its GOSSIP_* environment variables, as in fastapi_app.py.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from typing import TypedDict

@@ -1,7 +1,5 @@
 """A test of a program that uses a cluster. Run it with pytest."""
 
-from __future__ import annotations
-
 from gossip_grpc import Client
 from gossip_grpc.testing import cluster
 

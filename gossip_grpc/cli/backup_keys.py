@@ -1,7 +1,5 @@
 """Reads the keys of a backup, for `kv load`."""
 
-from __future__ import annotations
-
 import shutil
 import tempfile
 import time

@@ -1,7 +1,5 @@
 """Splits work into batches that are bounded in number and in bytes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Iterator
 
 MAX_APPLY_KEYS, MAX_APPLY_BYTES = 100, 256 << 10

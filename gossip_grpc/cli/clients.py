@@ -1,7 +1,5 @@
 """`gossip-grpc clients`: lists the clients of one node or of all nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 from typing import TYPE_CHECKING

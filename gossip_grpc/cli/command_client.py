@@ -1,7 +1,5 @@
 """The client of the commands."""
 
-from __future__ import annotations
-
 from gossip_grpc.cli.command_runner import CommandRunner
 from gossip_grpc.client import Client
 

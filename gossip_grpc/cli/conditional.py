@@ -1,7 +1,5 @@
 """`gossip-grpc kv create`, `apply` and `edit`: writes that do not overwrite an unseen change."""
 
-from __future__ import annotations
-
 from typing import IO, TYPE_CHECKING
 
 import click

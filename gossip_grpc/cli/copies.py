@@ -1,7 +1,5 @@
 """`gossip-grpc wait-for-copies` and `leave`: commands that wait until other members hold a node's writes."""
 
-from __future__ import annotations
-
 import sys
 from dataclasses import asdict, replace
 from typing import TYPE_CHECKING

@@ -1,7 +1,5 @@
 """`gossip-grpc counter`: PN-counters, windowed counters and rate limits."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
 from typing import TYPE_CHECKING

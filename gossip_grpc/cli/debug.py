@@ -1,7 +1,5 @@
 """`gossip-grpc debug`: collects diagnostics from one node or all nodes into an archive."""
 
-from __future__ import annotations
-
 import dataclasses
 import io
 import sys

@@ -1,7 +1,5 @@
 """Predicts the errors of writes without making them, so that a dry run fails where the real run would."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import TYPE_CHECKING
 

@@ -1,7 +1,5 @@
 """Lets the user change a value in an editor, for `kv edit`. The temporary file is either removed or named."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import signal

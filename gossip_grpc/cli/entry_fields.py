@@ -1,7 +1,5 @@
 """Converts the fields of one entry of an imported file to an item for `put_many`."""
 
-from __future__ import annotations
-
 import binascii
 import time
 from base64 import b64decode

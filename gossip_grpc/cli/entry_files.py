@@ -1,7 +1,5 @@
 """The file formats of `kv load`. Each yields its entries as the objects that JSON lines would have."""
 
-from __future__ import annotations
-
 import csv
 import io
 import json

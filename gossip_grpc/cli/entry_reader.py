@@ -1,7 +1,5 @@
 """Selects the entries of a file for `kv load`, and remembers where each came from."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator

@@ -4,8 +4,6 @@ That output names the lease of a key, but not its TTL. So the input may also hav
 timetolive` for each lease, in any order.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode

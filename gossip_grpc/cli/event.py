@@ -1,7 +1,5 @@
 """`gossip-grpc event`: cluster-wide pub/sub."""
 
-from __future__ import annotations
-
 from typing import IO, TYPE_CHECKING
 
 import click

@@ -4,8 +4,6 @@ A file that is missed would lose its key to `--prune`. So the folder is read who
 doubt is an error.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import stat

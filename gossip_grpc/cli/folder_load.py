@@ -1,7 +1,5 @@
 """Makes a prefix equal to a folder, for `kv load`. It writes only the keys that differ."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path

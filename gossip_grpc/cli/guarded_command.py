@@ -1,7 +1,5 @@
 """The command of `gossip-grpc lock`: which signals it gets, and when its work is over."""
 
-from __future__ import annotations
-
 import signal
 import subprocess
 import time

@@ -1,7 +1,5 @@
 """`members handle` and `event handle`, which run a command for each event, and what they share with `query respond`."""
 
-from __future__ import annotations
-
 import json
 import os
 import shutil

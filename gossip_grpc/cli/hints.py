@@ -3,8 +3,6 @@
 A wrong suggestion costs more time than none, so a name that is only roughly similar is not suggested.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 
 from gossip_grpc.common.parsing import find_misspelled

@@ -1,7 +1,5 @@
 """`gossip-grpc key`: creates the cluster key, and the credentials derived from it."""
 
-from __future__ import annotations
-
 import contextlib
 import datetime
 import os

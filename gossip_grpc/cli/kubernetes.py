@@ -1,7 +1,5 @@
 """Stores a token in the Secrets of a Helm release, through kubectl, so that the user's own context applies."""
 
-from __future__ import annotations
-
 import base64
 import hashlib
 import json

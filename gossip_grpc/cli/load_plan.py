@@ -1,7 +1,5 @@
 """Compares the entries of `kv load` with a node's, and prints the difference."""
 
-from __future__ import annotations
-
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence

@@ -1,7 +1,5 @@
 """Sets up the process of a command that runs until it is stopped, as `node/daemon/process.py` does for a node."""
 
-from __future__ import annotations
-
 import gc
 import io
 import os

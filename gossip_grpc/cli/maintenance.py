@@ -1,7 +1,5 @@
 """`gossip-grpc service maintenance`: takes instances out of the lookups, and puts them back."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable
 from dataclasses import asdict

@@ -3,8 +3,6 @@
 It is drawn on stderr, only if that is a terminal, and is erased at the end.
 """
 
-from __future__ import annotations
-
 import shutil
 import sys
 import time

@@ -1,7 +1,5 @@
 """`gossip-grpc proto`: exports the schema, for clients in other languages."""
 
-from __future__ import annotations
-
 import io
 import sys
 import tarfile

@@ -1,7 +1,5 @@
 """`gossip-grpc query`: asks members a question, and answers one with a command."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

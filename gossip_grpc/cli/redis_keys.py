@@ -1,7 +1,5 @@
 """Reads the strings and sets of a running Redis, for `kv load`. It sends no command that writes."""
 
-from __future__ import annotations
-
 import os
 import re
 from collections.abc import Iterator, Sequence

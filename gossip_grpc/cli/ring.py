@@ -1,7 +1,5 @@
 """`gossip-grpc ring`: shows key ownership for applications that shard their data with `gossip_grpc.ring`."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from typing import TYPE_CHECKING
 

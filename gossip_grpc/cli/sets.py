@@ -1,7 +1,5 @@
 """`gossip-grpc set`: OR-sets, in which an add wins over a concurrent remove."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import chain
 from typing import TYPE_CHECKING

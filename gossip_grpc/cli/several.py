@@ -1,7 +1,5 @@
 """Helpers for commands that change several keys, selected by name or by a confirmed prefix."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice

@@ -5,8 +5,6 @@ On a terminal, a table fits the width. In a pipe it is plain columns under a hea
 whatever text was stored. Bytes are shown in base64.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import sys

@@ -1,7 +1,5 @@
 """Lays out a report so that it fits on one screen: what needs attention first, and then labelled facts."""
 
-from __future__ import annotations
-
 import shutil
 import textwrap
 from collections.abc import Mapping, Sequence

@@ -1,7 +1,5 @@
 """The base of the readers of other stores, for `kv load`. Such a store may hold keys that a node cannot."""
 
-from __future__ import annotations
-
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Chooses the node that `backup` and `kv dump` read from, so that stale data never passes for the cluster's."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace

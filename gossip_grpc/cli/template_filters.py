@@ -1,7 +1,5 @@
 """The filters of `gossip-grpc template` that keep a value as text in the syntax of a file."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """The file that `gossip-grpc template` writes: its atomic replacement, and the commands before and after."""
 
-from __future__ import annotations
-
 import errno
 import os
 import secrets

@@ -1,7 +1,5 @@
 """The Jinja environment of `gossip-grpc template`, and how stored values appear in it. It reads no cluster data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from pathlib import Path
 from typing import Any

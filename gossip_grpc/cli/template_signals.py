@@ -3,8 +3,6 @@
 An exception from a handler could arrive while a lock is held, or in a finalizer, where Python would discard it.
 """
 
-from __future__ import annotations
-
 import signal
 import time
 from queue import SimpleQueue

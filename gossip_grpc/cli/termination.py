@@ -1,7 +1,5 @@
 """Cleans up after a command when a signal ends the process, which skips all `finally` blocks."""
 
-from __future__ import annotations
-
 import signal
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress

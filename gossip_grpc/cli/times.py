@@ -1,7 +1,5 @@
 """Prints and reads moments, so that a printed one means the same when it is pasted in another time zone."""
 
-from __future__ import annotations
-
 import re
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`gossip-grpc token`: creates, lists and revokes the tokens of an access file."""
 
-from __future__ import annotations
-
 import shlex
 import time
 from collections.abc import Iterator, Sequence

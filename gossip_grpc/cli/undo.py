@@ -3,8 +3,6 @@
 Each write is conditional on the version that the history showed as current, so an edit in between is never lost.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass

@@ -1,7 +1,5 @@
 """Reads the value or payload of a write from the command line."""
 
-from __future__ import annotations
-
 import sys
 from typing import IO
 

@@ -1,7 +1,5 @@
 """Prints the events of `kv watch`, `counter watch`, `set watch` and `event subscribe`, as text or JSON lines."""
 
-from __future__ import annotations
-
 import json
 import sys
 import time

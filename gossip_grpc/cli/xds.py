@@ -1,7 +1,5 @@
 """`gossip-grpc xds`: runs the xDS server, or prints the bootstrap file of its clients."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import os

@@ -3,8 +3,6 @@
 The node validates values and limits, because they depend on its configuration. Each error names the invalid field.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Iterable, Mapping
 from datetime import timedelta

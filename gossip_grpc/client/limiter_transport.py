@@ -1,7 +1,5 @@
 """Connects a limiter to a client or an embedded node. The package `gossip_grpc.client.limiter` decides on the hits."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -3,8 +3,6 @@
 A renewal lists its holds. A session that stood for them all would also keep alive a hold that its client has forgotten.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from itertools import batched

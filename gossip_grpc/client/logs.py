@@ -1,7 +1,5 @@
 """The client's logger, which is silent by default, and a way around that for problems that raise no error."""
 
-from __future__ import annotations
-
 import logging
 
 client_log = logging.getLogger("gossip_grpc.client")

@@ -1,7 +1,5 @@
 """Turns the operations in `operations/` into client methods with the same parameters and docstrings."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Callable, Coroutine, Generator, Iterable
 from contextlib import aclosing, closing, suppress
 from copy import copy

@@ -3,8 +3,6 @@
 Every write whose response has a `session` counts. If its outcome is unknown, no later wait of its receipt succeeds.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip_grpc.client.calls import ClientCall

@@ -1,7 +1,5 @@
 """The `query` methods of clients and embedded nodes, in blocking and asyncio form."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable, Mapping
 from contextlib import aclosing, closing
 from inspect import isawaitable

@@ -1,7 +1,5 @@
 """The views from `with_receipt`, which collect the writes of one request for its wait for copies."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 from typing import NoReturn
 

@@ -4,8 +4,6 @@ A session cannot prove writes: a client may have none, and any call may drop los
 one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from operator import itemgetter
 

@@ -1,7 +1,5 @@
 """The interfaces through which clients and embedded nodes execute operations, and the loop over a listing's pages."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, Generator
 from typing import Protocol
 

@@ -1,7 +1,5 @@
 """What the schema says about each method, by the type of its request."""
 
-from __future__ import annotations
-
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
 

@@ -1,7 +1,5 @@
 """Finds the tasks on whose behalf the current one works, as under `gather`, `shield` or a `TaskGroup`."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

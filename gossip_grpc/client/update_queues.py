@@ -5,8 +5,6 @@ its turn, and does so when the queue has stalled. That also ends any deadlock be
 because a signal handler may update a key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Read-modify-write of one key, which repeats after a conflict. No IO: both kinds of client carry out the steps."""
 
-from __future__ import annotations
-
 import json
 import random
 import time

@@ -1,7 +1,5 @@
 """Checks of arguments that the clients share with the limiter, which must not import protobuf."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from math import ceil, inf
 

@@ -1,7 +1,5 @@
 """Exponential backoff, for everything that a node or a client retries. It has no clock and no randomness."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 _MAX_EXPONENT = 30

@@ -1,7 +1,5 @@
 """The metadata with which a client tells a node its name and library, for `gossip-grpc clients`."""
 
-from __future__ import annotations
-
 from urllib.parse import parse_qsl, urlencode
 
 from gossip_grpc.common.parsing import CONTROLS

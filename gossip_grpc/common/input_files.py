@@ -1,7 +1,5 @@
 """Reads the UTF-8 text and TOML files that users write, with size limits and clear errors."""
 
-from __future__ import annotations
-
 import io
 import os
 import re

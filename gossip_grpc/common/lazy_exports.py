@@ -1,7 +1,5 @@
 """Lets a package import its public names on first use, so that a short command loads only the modules that it needs."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable, Sequence
 from importlib import import_module

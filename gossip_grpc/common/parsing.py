@@ -5,8 +5,6 @@ readings, unless a release has accepted it: then it keeps its meaning, and the c
 clause that explains the problem, or no message if the expected syntax is explanation enough.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Iterable
 from datetime import datetime

@@ -4,8 +4,6 @@ The methods of `pathlib` return False after any error. One failed call on a netw
 look missing, and the node would replace it with an empty one.
 """
 
-from __future__ import annotations
-
 import errno
 import stat
 from pathlib import Path

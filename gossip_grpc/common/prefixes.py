@@ -1,7 +1,5 @@
 """The common prefix of keys or topics. Python 3.15 deprecates `os.path.commonprefix`."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 

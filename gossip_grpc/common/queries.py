@@ -1,7 +1,5 @@
 """The limits of queries, and the clock arithmetic by which nodes and responders enforce their deadlines."""
 
-from __future__ import annotations
-
 from math import inf
 
 MAX_PAYLOAD_BYTES = 64 << 10

@@ -5,8 +5,6 @@ the part of it that lies within one window length from now. It assumes that the 
 spread. All arithmetic is in integers, so a limit is exact at one node.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from typing import NamedTuple
 

@@ -3,8 +3,6 @@
 The time is part of the ID, so that it reaches every replica and disk, also through nodes that do not know this format.
 """
 
-from __future__ import annotations
-
 import math
 import re
 

@@ -1,7 +1,5 @@
 """Conventions that nodes and clients share outside the schema: stream keepalives, cluster names and error domains."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncGenerator, AsyncIterable
 from contextlib import aclosing
 from functools import cache

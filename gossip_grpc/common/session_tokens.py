@@ -7,8 +7,6 @@ folded in too. Such a token may require more writes than its client has seen, bu
 Its `events` say which of those writes are events. They too are exact up to a limit, and then require more.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable
 from operator import attrgetter
 from typing import Any, NamedTuple, Protocol

@@ -1,7 +1,5 @@
 """The syntax of SRV names in address lists: `srv:NAME`, or `srv://SERVER/NAME` with a DNS server. No IO."""
 
-from __future__ import annotations
-
 import re
 from ipaddress import ip_address
 from typing import NamedTuple

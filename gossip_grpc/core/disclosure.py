@@ -7,8 +7,6 @@ would show that the others lack it.
 A node and the simulator both ask these functions what may leave, and do the waiting themselves.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip_grpc.core.messages import Checkpoint, Heartbeat, PushRequest, Records, RelayedProbe

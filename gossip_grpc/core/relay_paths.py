@@ -1,7 +1,5 @@
 """Plans the paths over links on which a query, or a call that cannot go directly, reaches its members."""
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable, Iterable

@@ -3,8 +3,6 @@
 Module names and paths cannot tell applications apart, because most are `main` in `/app`.
 """
 
-from __future__ import annotations
-
 import inspect
 from contextlib import suppress
 from hashlib import blake2b

@@ -1,7 +1,5 @@
 """Finds the client of an HTTP request, in the spellings that servers and proxies use. It imports no framework."""
 
-from __future__ import annotations
-
 import logging
 import re
 from collections.abc import Iterable

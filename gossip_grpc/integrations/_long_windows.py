@@ -1,7 +1,5 @@
 """The `limits` library accepts periods of any length, while the peer protocol bounds a window."""
 
-from __future__ import annotations
-
 import logging
 from functools import lru_cache
 

@@ -1,7 +1,5 @@
 """Counts HTTP requests, and merges the response headers of nested limits."""
 
-from __future__ import annotations
-
 import math
 import re
 import time

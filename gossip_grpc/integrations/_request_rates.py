@@ -1,7 +1,5 @@
 """The rate of an HTTP limit: its spellings, its counter keys and its headers."""
 
-from __future__ import annotations
-
 import logging
 import math
 import re

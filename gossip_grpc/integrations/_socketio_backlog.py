@@ -1,7 +1,5 @@
 """Socket.IO messages that wait for a node, so that a short outage neither loses them nor delays `emit`. No IO."""
 
-from __future__ import annotations
-
 import sys
 import threading
 import time

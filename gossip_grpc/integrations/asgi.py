@@ -1,7 +1,5 @@
 """A rate limit middleware for FastAPI, Starlette and any other ASGI application. It imports no framework."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -1,7 +1,5 @@
 """The rule for feature flags, for any framework. It reads them from a mapping, such as a mirror."""
 
-from __future__ import annotations
-
 import zlib
 from collections.abc import Mapping
 

@@ -1,7 +1,5 @@
 """The options that the rate limits for Django and ASGI share, and their public names. It imports no framework."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from urllib.parse import parse_qsl
 

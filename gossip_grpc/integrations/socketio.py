@@ -1,7 +1,5 @@
 """Client managers for python-socketio, which connect several Socket.IO servers through events. See docs/socketio.md."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

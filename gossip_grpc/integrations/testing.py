@@ -1,7 +1,5 @@
 """Fresh rate limits, or none, for the tests of a Django or ASGI application. Neither needs a node."""
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import Counter

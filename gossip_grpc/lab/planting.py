@@ -3,8 +3,6 @@
 The simulator, the randomized tests and the tests with real nodes each list their own faults, and share this harness.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from typing import Any

@@ -1,7 +1,5 @@
 """Keeps data out of a cluster while a member of the last release would hide or drop it."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
 

@@ -13,8 +13,6 @@ The code that builds a response finds its call's `Reservation` through the funct
 embedded node's own calls, there is always room. This module does not depend on gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections import Counter, OrderedDict
 from collections.abc import Callable, Hashable

@@ -5,8 +5,6 @@ only an attribute. This extension replaces each such attribute with a method tha
 docstring, and the return type that the wrapper declares.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 import griffe

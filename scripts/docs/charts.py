@@ -1,7 +1,5 @@
 """Draws the README's charts from the tables of docs/benchmarks/."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import matplotlib as mpl

@@ -6,8 +6,6 @@ A table follows a line such as `<!-- make docs: errors -->`, which names a funct
 table's header is written by hand, and so are any columns beyond the generated ones, which each row keeps.
 """
 
-from __future__ import annotations
-
 import argparse
 import re
 import subprocess

@@ -1,7 +1,5 @@
 """Generates the tables of docs/api.md, and the site's page of messages, from the schema and its comments."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

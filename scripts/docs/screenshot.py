@@ -3,8 +3,6 @@
 Run it with `.venv/bin/python -m scripts.docs.screenshot`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from pathlib import Path

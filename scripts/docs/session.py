@@ -5,8 +5,6 @@
 The nodes use the ports that the picture shows, 7946 to 7951, so these must be free.
 """
 
-from __future__ import annotations
-
 import io
 import re
 import shlex

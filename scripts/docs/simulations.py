@@ -7,8 +7,6 @@ Plots are compared by the hash of their data, which they embed, because other ve
 bytes. A console block that contains only its command gets no output.
 """
 
-from __future__ import annotations
-
 import re
 import shlex
 import subprocess

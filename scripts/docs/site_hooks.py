@@ -7,8 +7,6 @@ every link works without a repository host. External links are only checked for 
 The hooks also add the gRPC messages to their page, because they are too many to commit.
 """
 
-from __future__ import annotations
-
 import logging
 import posixpath
 import re

@@ -1,7 +1,5 @@
 """The benchmarks' own machinery: a process that exits is reported at once, and a table names its release."""
 
-from __future__ import annotations
-
 import itertools
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """A call costs what it returns or changes, and not what else the node holds."""
 
-from __future__ import annotations
-
 import pytest
 
 from bench import method_growth

@@ -1,7 +1,5 @@
 """`kv load` and `kv dump`: load reads the output of dump, and reports invalid input by line."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """`gossip-grpc debug` and `top`, run as a user would, against two nodes of which one is down."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The storage commands, with a real node: backup, restore, inspect, and --durability."""
 
-from __future__ import annotations
-
 import asyncio
 import io
 import json

@@ -1,7 +1,5 @@
 """`gossip-grpc health`, whose exit code is used by probes and supervisors."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """Hints for typos, and for the commands and options of Consul, etcd, Serf and Redis."""
 
-from __future__ import annotations
-
 import click
 import pytest
 from click.testing import CliRunner

@@ -1,7 +1,5 @@
 """Commands warn about doubtful input, reject invalid input without a traceback, and print no control characters."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import time

@@ -1,7 +1,5 @@
 """`kv delete --prefix` deletes in batches, and `kv load` undoes that from a backup."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import json

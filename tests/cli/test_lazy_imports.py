@@ -1,7 +1,5 @@
 """A short command loads each module at its first use, which only a real process shows."""
 
-from __future__ import annotations
-
 import asyncio
 import shlex
 import subprocess

@@ -1,7 +1,5 @@
 """Commands that run until they are stopped set up their process as a node does."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import resource

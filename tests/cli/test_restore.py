@@ -1,7 +1,5 @@
 """`restore` takes what an operator has on the day of a loss, and an interrupted command leaves no trap behind."""
 
-from __future__ import annotations
-
 import asyncio
 import gzip
 import io

@@ -1,7 +1,5 @@
 """`gossip-grpc service`: listing services, and registering a program for as long as it runs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """`gossip-grpc counter` and `set` for windows, rate limits, deletes and TTLs."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 

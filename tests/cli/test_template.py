@@ -1,7 +1,5 @@
 """`gossip-grpc template`: the output file tracks the cluster, is replaced atomically, and survives a node outage."""
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import os

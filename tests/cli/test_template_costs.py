@@ -1,7 +1,5 @@
 """A lookup in a template costs what it returns."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

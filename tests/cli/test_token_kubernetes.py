@@ -1,7 +1,5 @@
 """`token new --kubernetes` against a kubectl that keeps its objects in files. tests/kubernetes runs the real one."""
 
-from __future__ import annotations
-
 import base64
 import json
 import os

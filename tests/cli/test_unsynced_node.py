@@ -1,7 +1,5 @@
 """No command presents a node that has never synced as its cluster, and an offline site can still take backups."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 from collections.abc import AsyncIterator

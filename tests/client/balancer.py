@@ -1,7 +1,5 @@
 """One address for several nodes, like a Kubernetes Service or a TCP proxy."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, closing, suppress

@@ -1,7 +1,5 @@
 """One asynchronous interface to all four callers, so that a test of the API is written once."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Mapping

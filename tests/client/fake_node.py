@@ -4,8 +4,6 @@ Only this package's clients call it, so it has no state and validates nothing. A
 type, and inspects the requests that arrived.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import asynccontextmanager, contextmanager

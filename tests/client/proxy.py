@@ -3,8 +3,6 @@
 gRPC translates such responses into its own status codes and messages, and a grpcio server cannot produce them.
 """
 
-from __future__ import annotations
-
 import base64
 import socket
 import ssl

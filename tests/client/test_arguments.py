@@ -1,7 +1,5 @@
 """Plausible arguments either work as intended, or cause a warning or an error that explains the problem."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from typing import Any
 

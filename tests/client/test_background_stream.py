@@ -1,7 +1,5 @@
 """Long-lived client streams: watches, subscriptions and registrations resume after any connection failure."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

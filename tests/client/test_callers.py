@@ -1,7 +1,5 @@
 """`Client`, `AsyncClient`, `Node` and `BlockingNode` behave the same. Each test here runs against all four."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import inspect

@@ -1,7 +1,5 @@
 """Every duration argument works at its smallest and largest values, or is rejected at once."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

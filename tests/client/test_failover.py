@@ -1,7 +1,5 @@
 """Address selection, failover order and backoff, tested in virtual time without a network."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 import grpc

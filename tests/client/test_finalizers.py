@@ -1,7 +1,5 @@
 """Calls from finalizers, which the garbage collector may run in any thread at any time."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The client's background checks never block an application whose threads are green."""
 
-from __future__ import annotations
-
 import asyncio
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The events of `members handle`, from the snapshots of a watch that restarts."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 import pytest

@@ -1,7 +1,5 @@
 """Mirror callbacks and status: exceptions in callbacks, closing from a callback, and the reason for staleness."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from contextlib import aclosing

@@ -66,7 +66,7 @@ def test_whether_a_failed_search_indicates_an_overload(case):
 
 
 def test_the_policy_has_no_access_to_a_clock_or_a_connection():
-    allowed = {"__future__", "collections.abc", "dataclasses", "enum", "math", "typing"}
+    allowed = {"collections.abc", "dataclasses", "enum", "math", "typing"}
     allowed |= {node_state.__name__, "gossip_grpc.common.partitions"}
     for module in (node_choice, node_state):
         assert (

@@ -1,7 +1,5 @@
 """The API behaves the same on clients and embedded nodes, both asyncio and blocking."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 from collections.abc import AsyncIterator, Callable

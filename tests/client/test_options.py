@@ -1,7 +1,5 @@
 """What only clients have: configuration from the environment, retries of idempotent writes, and the first burst."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Calls work through reverse proxies, and ignore the web proxy that environment variables configure."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import http.client

@@ -2,8 +2,6 @@
 
 # ruff: noqa: S105 - resume tokens are no secrets
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import time

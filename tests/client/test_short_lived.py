@@ -1,7 +1,5 @@
 """Windows, rate limits, deleted counters and set TTLs, as all four kinds of caller use them."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from datetime import timedelta

@@ -1,7 +1,5 @@
 """Mirrors, departures and subscriptions never present unknown or stale data as current."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from dataclasses import replace

@@ -1,7 +1,5 @@
 """Listings, watches, mirrors and templates show an atomic batch as a whole."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

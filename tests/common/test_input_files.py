@@ -1,7 +1,5 @@
 """Files that people write: whatever editor saves them, they mean the same, or the error names the cause."""
 
-from __future__ import annotations
-
 import ast
 import re
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The words that people write mean the same wherever they stand."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Tokens: joined and shortened they ask for no less than before, and for no more where there is room."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

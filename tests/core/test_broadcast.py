@@ -1,7 +1,5 @@
 """Broadcast trees: every node gets each write, exactly once after the tree has formed, and lost links are replaced."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from statistics import median

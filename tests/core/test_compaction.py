@@ -1,7 +1,5 @@
 """Compaction folds the counter shares of past members, and keeps the value."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.errors import LocalError

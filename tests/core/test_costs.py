@@ -1,7 +1,5 @@
 """An operation costs what it returns or changes, whatever else the store holds."""
 
-from __future__ import annotations
-
 from itertools import islice
 
 import pytest

@@ -1,7 +1,5 @@
 """A stream of data from a neighbour is merged without deriving the node's state again for each frame."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.handlers.links import CONTACT_RESOLUTION
 from gossip_grpc.core.messages import Records
 from gossip_grpc.core.model.records import Record

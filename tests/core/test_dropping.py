@@ -1,7 +1,5 @@
 """While a node drops records after a full sync, they do not match its version vector. No peer may copy that state."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.core.engine import Engine

@@ -1,7 +1,5 @@
 """The engine: whole clusters in virtual time, and a single engine where the order of inputs matters."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

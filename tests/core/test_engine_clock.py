@@ -1,7 +1,5 @@
 """The engine has one clock, which every input sets."""
 
-from __future__ import annotations
-
 import inspect
 from contextlib import suppress
 

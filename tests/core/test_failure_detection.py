@@ -1,7 +1,5 @@
 """Failure detection in simulated clusters: crashed members are declared dead in time, and healthy ones are not."""
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 from typing import NamedTuple

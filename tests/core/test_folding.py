@@ -1,7 +1,5 @@
 """The heir of a member that has left folds its counter shares, and the counters keep their values."""
 
-from __future__ import annotations
-
 from functools import cache, partial
 
 import pytest

@@ -1,7 +1,5 @@
 """The receipt of a generated request ID expires early, unless a duplicate may still arrive."""
 
-from __future__ import annotations
-
 import math
 
 import pytest

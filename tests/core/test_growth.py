@@ -1,7 +1,5 @@
 """Old, large or overloaded clusters: state stays bounded, and no single step scans all data."""
 
-from __future__ import annotations
-
 import time
 
 import pytest

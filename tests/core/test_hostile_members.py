@@ -4,8 +4,6 @@ Each test is a row of "Compromised peers" in docs/node-reference.md. Messages pa
 in a node.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 import pytest

@@ -1,7 +1,5 @@
 """Generations and node id conflicts, which are resolved without relying on wall clocks."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import replace
 

@@ -1,7 +1,5 @@
 """When a joining node becomes ready, depending on which peers respond."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """A running node restores its node-bound values after peers have reaped it and purged them."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.core.model.records import Kind

@@ -1,7 +1,5 @@
 """Limits are counted in bytes, and each error names the field and its limit."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 import pytest

@@ -1,7 +1,5 @@
 """The store's estimate of its memory follows what each data type allocates."""
 
-from __future__ import annotations
-
 import gc
 import tracemalloc
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """A node notices quickly that it is isolated, keeps its majority through replacements, and resolves id conflicts."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

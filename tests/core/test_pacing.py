@@ -1,7 +1,5 @@
 """A node that is behind does less background work, and a healthy one repairs losses as fast as it can."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

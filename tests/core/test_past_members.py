@@ -1,7 +1,5 @@
 """When a cluster retires the origins of its past members."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.lab.sim.actions import Simulation

@@ -1,7 +1,5 @@
 """How soon each kind of failure is detected, and which faults are tolerated, in virtual time."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.core.liveness import probing

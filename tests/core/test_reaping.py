@@ -1,7 +1,5 @@
 """Accusations of a reaped member eventually stop."""
 
-from __future__ import annotations
-
 import pytest
 
 from tests.core.test_sync_state import Cluster

@@ -33,8 +33,6 @@ difference before you commit it: it is a change of the protocol's behaviour.
 | `calls`                                    | counts the calls made since it was last asked                       |
 """
 
-from __future__ import annotations
-
 import difflib
 from collections import Counter
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """Short-lived data on one engine and between a few: timers, windows, deleted counters, set TTLs and capacity."""
 
-from __future__ import annotations
-
 import random
 import sys
 from typing import Any

@@ -1,7 +1,5 @@
 """A node knows whether its view of the cluster is current."""
 
-from __future__ import annotations
-
 import random
 from functools import partial
 

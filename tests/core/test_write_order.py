@@ -1,7 +1,5 @@
 """Concurrent writes are ordered by wall time where that is fair and safe, and by count otherwise."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """A simulated cluster of engines with arbitrary settings, for protocol tests without a network."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from dataclasses import replace

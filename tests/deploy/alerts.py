@@ -6,8 +6,6 @@ It prints when each alert fires and clears, and the output of the CLI meanwhile.
 write. The rules are unmodified, so it takes over half an hour. Needs root, prometheus and nftables.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import shutil

@@ -7,8 +7,6 @@ GOSSIP_CLUSTER_KEY_FILE names the cluster key, if there is one. Alternatively, G
 GOSSIP_TLS_CA and GOSSIP_TLS_NAME the CA and the server name.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Reads a container of a manifest as the kubelet does."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

@@ -4,8 +4,6 @@ promtool plays what Prometheus would scrape, every 15, 30 and 60 s, from nodes t
 `python -m tests.deploy.alerts` does some of it with real ones.
 """
 
-from __future__ import annotations
-
 import json
 import re
 import shutil

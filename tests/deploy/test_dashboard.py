@@ -1,7 +1,5 @@
 """The dashboard shows what was chosen: its queries run in Prometheus' own language."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import subprocess

@@ -1,7 +1,5 @@
 """The alerts and the dashboard of deploy/: they are sound, explained, and ask for metrics that there are."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

@@ -5,8 +5,6 @@ here, since tests/deploy runs the real unit and package. A plain `gossip-grpc` c
 saves the CPU time of its imports. Any other line runs in a shell.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The commands of docs/cloud.md form a cluster, on hosts that know each other only by one name."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import shlex

@@ -1,7 +1,5 @@
 """Automated checks of the manual: generated tables are current, links resolve, and the commands shown exist."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

@@ -1,7 +1,5 @@
 """docs/grpcurl.md is true: its commands print what it shows."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

@@ -1,7 +1,5 @@
 """The operations guides are true: their commands work on real nodes, and nodes print the messages that they quote."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

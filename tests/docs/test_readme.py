@@ -1,7 +1,5 @@
 """The pages are true: their Python programs have the right types and run."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

@@ -1,7 +1,5 @@
 """The guides to jobs, transactions, deployments and migrations do what they say, with real nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

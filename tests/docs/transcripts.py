@@ -6,8 +6,6 @@ In blocks of ```console, a page starts nodes with `$ gossip-grpc node ...` and q
 that vary between runs are not compared. The nodes converge between two commands, as they would while a person types.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

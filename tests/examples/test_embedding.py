@@ -1,7 +1,5 @@
 """The examples of embedding run as they are, share what they write, stop in order, and say why they cannot start."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

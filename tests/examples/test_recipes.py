@@ -1,7 +1,5 @@
 """The recipes run as real processes against two nodes, and their pages show the same code."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

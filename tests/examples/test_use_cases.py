@@ -1,7 +1,5 @@
 """The examples of use cases do what they show. Each of them checks itself."""
 
-from __future__ import annotations
-
 import re
 import subprocess
 import sys

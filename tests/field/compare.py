@@ -1,7 +1,5 @@
 """Runs the same scenarios on two releases, and gives both verdicts: `python -m tests.field.compare --help`."""
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import shutil

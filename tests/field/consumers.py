@@ -4,8 +4,6 @@ Each node gets a steady *beat*: a numbered write and an event. A mirror and a su
 both sides of every partition are observed. One more subscriber fails over between all addresses.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """The clusters under test, and the machines on which the application runs in each."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from tests.field.history import SPREAD

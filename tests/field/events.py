@@ -1,7 +1,5 @@
 """What happens to a deployment while the application runs. A deployment and an event make a scenario."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass

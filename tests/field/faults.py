@@ -4,8 +4,6 @@ Each fault is a coroutine that injects it, waits, and heals it. A node has at mo
 most one node per act loses its state, so every acknowledged write must survive on some node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import Awaitable, Callable, Iterator

@@ -3,8 +3,6 @@
 Nothing here is read from a node's internals. Times are seconds on the clock of the machine that runs the test.
 """
 
-from __future__ import annotations
-
 import time
 from collections import defaultdict
 from collections.abc import Iterable, Mapping

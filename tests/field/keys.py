@@ -1,7 +1,5 @@
 """The cluster key and the client tokens, rotated under load with the steps of docs/security.md."""
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Runs the application on the machines of a deployment, and collects its samples."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

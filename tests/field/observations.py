@@ -1,7 +1,5 @@
 """What one side of a comparison saw in a scenario, in a form that can be stored as JSON."""
 
-from __future__ import annotations
-
 import json
 from dataclasses import asdict, dataclass, field
 from pathlib import Path

@@ -3,8 +3,6 @@
 Each checker yields one string per check of a history: a description of the violation, or empty if the check passed.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Mapping

@@ -1,7 +1,5 @@
 """Clients for the guarantees `conditions`, `copies` and `batches`."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import os

@@ -5,8 +5,6 @@ Nothing here knows an activity or a bug. Faults and a busy machine cause problem
 a difference counts only if it is large, and only if it appears in every run of its scenario.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass

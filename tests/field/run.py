@@ -1,7 +1,5 @@
 """Runs acts one after another, and checks each at its end."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter

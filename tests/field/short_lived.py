@@ -1,7 +1,5 @@
 """The client for the guarantees `windows`, `limits`, `counter_deletes` and `clocks`."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Awaitable

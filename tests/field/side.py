@@ -4,8 +4,6 @@
 line and waits for one, so that both sides meet the event at the same time, under the same load.
 """
 
-from __future__ import annotations
-
 import asyncio
 import signal
 import sys

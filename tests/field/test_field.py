@@ -1,7 +1,5 @@
 """Real nodes keep the guarantees of docs/guarantees.md under faults, and the checkers detect violations."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The clients. Each uses only the public library, and records its calls and their results."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import math

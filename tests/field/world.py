@@ -1,7 +1,5 @@
 """Nodes for fault injection: each has its own host, and its own disk that can fill up, freeze or disappear."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

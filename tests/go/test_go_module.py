@@ -1,7 +1,5 @@
 """The Go module: its own tests, which start real nodes, and its use from another module."""
 
-from __future__ import annotations
-
 import os
 import shutil
 import subprocess

@@ -4,8 +4,6 @@ The parent process uses the named kinds and keeps them open. The server then sta
 kinds work there. The environment variable NODE has the address of a node.
 """
 
-from __future__ import annotations
-
 import asyncio
 import gc
 import json

@@ -1,7 +1,5 @@
 """Runs a Python program against a node, and collects its output."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import signal

@@ -1,7 +1,5 @@
 """Calls that a signal handler or a finalizer interrupts."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc import Node

@@ -1,7 +1,5 @@
 """Which clients and nodes work under each application server, process pool and green thread library."""
 
-from __future__ import annotations
-
 import json
 from pathlib import Path
 

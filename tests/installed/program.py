@@ -3,8 +3,6 @@
 A type that degrades to Any is detected: `assert_type` fails, and so does an unused `type: ignore`.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from typing import assert_type

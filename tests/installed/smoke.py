@@ -4,8 +4,6 @@ It covers two nodes started through the CLI, the Python client, the commands, he
 disk, and shutdown. It needs only the package, and must not find the source tree. .ci/package runs it.
 """
 
-from __future__ import annotations
-
 import contextlib
 import importlib
 import importlib.metadata

@@ -1,7 +1,5 @@
 """Runs the example applications in real application servers."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import os

@@ -1,7 +1,5 @@
 """The example applications share a limit between real workers, while nodes and workers are killed."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import re

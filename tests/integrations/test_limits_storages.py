@@ -1,7 +1,5 @@
 """The storages for `limits`, with real nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Socket.IO servers exchange messages through the client managers."""
 
-from __future__ import annotations
-
 import asyncio
 import copy
 import logging

@@ -1,7 +1,5 @@
 """A Socket.IO server under gevent and eventlet, however they have patched the process."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

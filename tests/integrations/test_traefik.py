@@ -1,7 +1,5 @@
 """The template of docs/load-balancing.md, with a real Traefik."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import AsyncExitStack, closing
 from http.client import HTTPConnection

@@ -1,7 +1,5 @@
 """The Django middleware, decorator, throttles and flags, against a real node."""
 
-from __future__ import annotations
-
 import inspect
 import uuid
 from contextlib import ExitStack

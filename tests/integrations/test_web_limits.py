@@ -1,7 +1,5 @@
 """Rates, client addresses and the ASGI middleware, against a real node."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 from contextlib import asynccontextmanager, nullcontext

@@ -1,7 +1,5 @@
 """The Django and FastAPI examples in real application servers."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import select

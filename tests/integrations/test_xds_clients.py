@@ -1,7 +1,5 @@
 """`gossip-grpc xds` as a process, with the stock gRPC clients of examples/integrations/xds."""
 
-from __future__ import annotations
-
 import asyncio
 import datetime
 import json

@@ -1,7 +1,5 @@
 """`gossip-grpc xds` with 10,000 tagged instances and 2,000 connections, under the usual limit of 1,024 open files."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 from typing import Any

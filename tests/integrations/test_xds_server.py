@@ -1,7 +1,5 @@
 """The ADS protocol of the xDS server, and the endpoints that it serves during outages."""
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import sys

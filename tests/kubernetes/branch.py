@@ -1,7 +1,5 @@
 """A StatefulSet as a branch that only dials out. Its head office is two nodes outside Kubernetes."""
 
-from __future__ import annotations
-
 import json
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """The kubectl and helm commands with which the tests operate the cluster."""
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import json

@@ -4,8 +4,6 @@ It talks to the cluster as an operator does, with kubectl and helm, and prints e
 took. Clients call without a break from pods of their own; none of their calls may fail.
 """
 
-from __future__ import annotations
-
 import base64
 import contextlib
 import datetime

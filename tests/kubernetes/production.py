@@ -1,7 +1,5 @@
 """The production path of docs/kubernetes.md, from an empty cluster to a bad day, with the commands of that page."""
 
-from __future__ import annotations
-
 import contextlib
 import http.client
 import json

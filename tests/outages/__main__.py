@@ -6,8 +6,6 @@ The applications of a group share three nodes, and prefer n0. Each one that serv
 has recovered once n1 sees a new write of it, or once it shows a new write of n1. Logs are in build/outages/.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import re

@@ -2,8 +2,6 @@
 
 # ruff: noqa: ASYNC110  the applications are black boxes, which can only be polled
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

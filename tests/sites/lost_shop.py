@@ -1,7 +1,5 @@
 """An office and a shop in this process, with instances at both, and a way to cut the link."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -4,8 +4,6 @@ Each node has a network namespace (`Network`). Packets between two sites cross a
 drops and counts them. Clients reach every node directly, as an application at its site does.
 """
 
-from __future__ import annotations
-
 import asyncio
 import tempfile
 from collections.abc import AsyncIterator, Iterable, Mapping

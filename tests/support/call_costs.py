@@ -9,8 +9,6 @@ The nodes are real, but their clocks are not, because a node that is slowed down
 would take other paths: it would queue calls, and batch writes. This patches the whole process, so run it in its own.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

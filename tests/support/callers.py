@@ -1,7 +1,5 @@
 """A fake servicer context, for tests that call a servicer without gRPC."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 

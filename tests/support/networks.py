@@ -25,8 +25,6 @@ creating a network first removes the leftovers of dead processes. A machine-wide
 creation and removal, so several processes can run these tests concurrently.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ipaddress

@@ -1,7 +1,5 @@
 """Nodes in the test's process, and helpers to wait for them."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import sqlite3

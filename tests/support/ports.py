@@ -1,7 +1,5 @@
 """Loopback ports that nothing else binds by chance while a test needs them free or closed."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import os

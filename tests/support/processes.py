@@ -1,7 +1,5 @@
 """Real node processes for tests: started through the CLI, located by their log, and always stopped."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Sample records for tests: short constructors, and Hypothesis strategies for every kind of record."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

@@ -1,7 +1,5 @@
 """`pytest --slow-gossip`: delays replication, so that tests which do not wait for it fail."""
 
-from __future__ import annotations
-
 import asyncio
 import runpy
 

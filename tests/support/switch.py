@@ -4,8 +4,6 @@ It is a thread rather than a process, so it and its devices end with the tests e
 protocol. It rarely contends for the GIL, because the tests mostly wait and only delayed packets pass through it.
 """
 
-from __future__ import annotations
-
 import heapq
 import itertools
 import os

@@ -1,7 +1,5 @@
 """Counts work instead of time, so that a test of costs gives the same result on a loaded machine."""
 
-from __future__ import annotations
-
 import sys
 from contextlib import contextmanager
 from types import SimpleNamespace

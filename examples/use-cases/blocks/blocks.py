@@ -7,8 +7,6 @@ Each node shares its files, and downloads those of all other nodes. A file is sp
 so a receiver can verify a block without trusting the sender. The names are IPFS content identifiers.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import hashlib

@@ -6,8 +6,6 @@ Every node is a process of blocks.py. One of them is killed in the middle, and t
 gets the file from the others. Exit code 1 if the origin has sent two copies.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

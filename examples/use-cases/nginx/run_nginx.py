@@ -7,8 +7,6 @@ make use-case NAME=nginx
 Needs the programs nginx and wrk.
 """
 
-from __future__ import annotations
-
 import random
 import re
 import shlex

@@ -3,8 +3,6 @@
 python shop.py ADDRESS NODE
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 import threading

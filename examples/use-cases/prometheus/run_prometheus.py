@@ -5,8 +5,6 @@ make use-case NAME=prometheus
 Needs the program prometheus. DNS also needs root, because Prometheus only queries name servers on port 53.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import random

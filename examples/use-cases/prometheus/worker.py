@@ -3,8 +3,6 @@
 python worker.py ADDRESS TEAM NODE
 """
 
-from __future__ import annotations
-
 import signal
 import sys
 

@@ -5,8 +5,6 @@
 Every node is a process of store.py. Exits with 1 if an acknowledged write cannot be read at the end.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

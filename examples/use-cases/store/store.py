@@ -7,8 +7,6 @@ Each key has three replicas. A write succeeds once three nodes have it: the owne
 owners that are down (hinted handoff). A read queries the two healthiest owners, and the newest response wins.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import json

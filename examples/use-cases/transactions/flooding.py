@@ -4,8 +4,6 @@ A node notifies each neighbour once, unless it knows that the neighbour has the 
 transaction itself. The others get its hash, and request the transaction if they lack it.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable
 from heapq import heappop, heappush

@@ -5,8 +5,6 @@ A simulation then compares the cost with other ways to broadcast transactions.
 make use-case NAME=transactions
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import sys

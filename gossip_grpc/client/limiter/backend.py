@@ -1,7 +1,5 @@
 """The interface between the limiter's front end and the place where hits are counted."""
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections.abc import Iterable

@@ -3,8 +3,6 @@
 `Limiter` and the storages for `limits` share this class. The arguments are described in backend.py.
 """
 
-from __future__ import annotations
-
 import time
 from typing import Literal, get_args
 

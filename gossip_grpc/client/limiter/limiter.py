@@ -1,7 +1,5 @@
 """The public limiter, and the validation of hits, which no node may ever see."""
 
-from __future__ import annotations
-
 from datetime import timedelta
 from functools import lru_cache
 from typing import Self

@@ -1,7 +1,5 @@
 """Remembers and logs why a limiter's backend fails."""
 
-from __future__ import annotations
-
 import logging
 import time
 from math import inf

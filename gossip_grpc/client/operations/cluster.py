@@ -1,7 +1,5 @@
 """Operations on the connected node, and on its view of the cluster."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping
 
 from gossip_grpc.client import arguments as checked

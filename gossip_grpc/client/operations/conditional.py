@@ -1,7 +1,5 @@
 """Conditional changes of keys."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Iterable, Mapping

@@ -1,7 +1,5 @@
 """Operations on counters and rate limits."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from datetime import timedelta
 from itertools import compress

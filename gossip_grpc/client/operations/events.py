@@ -1,7 +1,5 @@
 """Operations on topics: publish and subscribe."""
 
-from __future__ import annotations
-
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import (
     DEFAULT_RECONNECT,

@@ -1,7 +1,5 @@
 """Operations on the history of keys."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time

@@ -1,7 +1,5 @@
 """The watch of keys. Its result types take long to define, so `kv.py` is without them."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """The list and the watch of members. They are apart from `cluster.py`, whose result types take long to define."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from gossip_grpc.client import arguments as checked

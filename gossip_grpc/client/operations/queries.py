@@ -1,7 +1,5 @@
 """Operations on queries: ask, respond and answer."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Mapping
 from inspect import iscoroutinefunction

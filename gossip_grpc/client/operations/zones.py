@@ -1,7 +1,5 @@
 """Adds the zone of a client to its requests."""
 
-from __future__ import annotations
-
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 
 _REGISTRATIONS = discovery_pb2.DiscoveryServiceHoldRequest, discovery_pb2.DiscoveryServiceRegisterRequest

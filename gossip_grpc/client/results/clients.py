@@ -1,7 +1,5 @@
 """The clients of a node."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 

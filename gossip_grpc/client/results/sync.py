@@ -1,7 +1,5 @@
 """A node's sync state, which says whether its data is current."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from enum import StrEnum
 

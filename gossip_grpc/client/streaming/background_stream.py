@@ -4,8 +4,6 @@ Errors are raised only during the start. After that the stream ends only if the 
 it gracefully. Every other failure is retried.
 """
 
-from __future__ import annotations
-
 import asyncio
 import logging
 import threading

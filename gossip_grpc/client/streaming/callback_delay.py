@@ -1,7 +1,5 @@
 """Estimates how far a mirror lags because of its callbacks, during which it receives nothing. No IO."""
 
-from __future__ import annotations
-
 MAX_DELAY = 2.0
 """Seconds of delay from which a mirror counts as stale."""
 

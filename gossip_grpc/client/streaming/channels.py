@@ -3,8 +3,6 @@
 A service channel watches its service, and `balancing/` sends each call to an instance.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from abc import abstractmethod

@@ -5,8 +5,6 @@ Its modification time is when its contents were last known to be current, so con
 A problem with the file is logged, and never stops the mirror.
 """
 
-from __future__ import annotations
-
 import base64
 import json
 import logging

@@ -8,8 +8,6 @@ The changes of an atomic batch are collected until the last one has arrived, and
 Reads omit a key once its expiry time has passed on this machine's clock, because in an outage no node reports that.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections import OrderedDict

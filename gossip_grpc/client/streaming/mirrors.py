@@ -1,7 +1,5 @@
 """Mirrors: local, read-only mappings of the keys with a prefix, kept current by a watch."""
 
-from __future__ import annotations
-
 import asyncio
 import inspect
 import logging

@@ -4,8 +4,6 @@ gRPC's blocking API takes the GIL about five times for each message. Beside four
 to ten messages a second. The backlog waits in gRPC's buffers, so the node cannot see it.
 """
 
-from __future__ import annotations
-
 import sys
 import time
 

@@ -8,8 +8,6 @@ A subscriber also sends the highest sequence that it has seen from each origin. 
 so a failover repeats none, however many are retained.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable, Iterable
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Reads a short stream independently of its consumer, because gRPC discards unread messages at the deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections.abc import AsyncGenerator, Generator

@@ -5,8 +5,6 @@ node. A worker (a thread or a task) therefore advances that generator on demand 
 only for the buffer. The worker does not refer to the stream object, so dropping the object closes the stream.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

@@ -4,8 +4,6 @@ If the node is lost, the instance is registered at another one. There is no TTL 
 causes no gossip. Deregistering the instance from elsewhere also ends the registration.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The streams of `watch_service`. A list is a state, so a slow reader gets the current one and skips the rest."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

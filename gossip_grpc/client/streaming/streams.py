@@ -7,8 +7,6 @@ It prefers the same node, where its token is valid, and otherwise fails over.
 A stream that keeps breaking backs off exponentially.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Jitter, which spreads the retries of many clients. This module does not import gRPC."""
 
-from __future__ import annotations
-
 import random
 
 _random = random.SystemRandom()  # has no state that forked workers would share

@@ -1,7 +1,5 @@
 """The connection pool of `Client`, and the guards around every blocking call into gRPC."""
 
-from __future__ import annotations
-
 import threading
 from collections.abc import Callable
 from contextlib import suppress

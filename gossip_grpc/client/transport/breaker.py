@@ -9,8 +9,6 @@ reads are still sent, until one of them fails too.
 Threads share the breaker without a lock, as they share the client. At worst, one more call is sent or rejected.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -1,7 +1,5 @@
 """Carries out the actions of node_choice.py with the connections of one pool, in the monitor's thread."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Client connection details: address parsing, channel options, call metadata and connection probes."""
 
-from __future__ import annotations
-
 import logging
 import re
 import socket

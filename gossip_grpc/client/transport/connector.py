@@ -1,7 +1,5 @@
 """The settings that all connections of one client share, in every process and event loop."""
 
-from __future__ import annotations
-
 import logging
 import os
 import time

@@ -1,7 +1,5 @@
 """Reads the arguments of a client from environment variables, most of which the command line uses too."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 from typing import Any

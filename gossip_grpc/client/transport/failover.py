@@ -14,8 +14,6 @@ restarting. A call that goes through the circuit breaker tries each address once
 it waits for a restart.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import time

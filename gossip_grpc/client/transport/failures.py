@@ -5,8 +5,6 @@ have none: the connection is refused, another server responds, or the deadline p
 messages.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import re

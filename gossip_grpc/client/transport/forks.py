@@ -7,8 +7,6 @@ another one. When gRPC then cancels the parent's calls, it writes to that addres
 Two kinds of thread wait there: one that is making a call, and gRPC's own thread for each channel with open streams.
 """
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Iterator, Sequence

@@ -1,7 +1,5 @@
 """Cancels the calls of a channel without closing it, because a registration on that channel must stay open."""
 
-from __future__ import annotations
-
 import sys
 from collections.abc import Callable
 from typing import Any

@@ -1,7 +1,5 @@
 """The connection pool of `AsyncClient`. Each event loop has its own, because a gRPC channel belongs to one loop."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Coroutine, Iterator

@@ -6,8 +6,6 @@ another node. Where that is impossible, such as between two short event loops, i
 The monitor is a thread for an asyncio client too, because an event loop may end before a check does.
 """
 
-from __future__ import annotations
-
 import threading
 import time
 from collections.abc import Callable, Sequence

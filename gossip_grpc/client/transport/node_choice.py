@@ -19,8 +19,6 @@ This module does no IO and reads no clock; chooser.py carries out the actions. g
 policy, and both are tested with the cases in its testdata/choice.json.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field

@@ -3,8 +3,6 @@
 This module does no IO and reads no clock: probes.py feeds it, and node_choice.py decides by it.
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A client replaces a channel when its certificates change, which is daily with a 
 another address. Like the client, this module uses no lock.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from weakref import ReferenceType, ref
 

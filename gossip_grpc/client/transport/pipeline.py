@@ -15,8 +15,6 @@ calls that did not fit.
 The pipelines act as gRPC channels and raise gRPC's errors, so the rest of the client does not know how a call was sent.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import math

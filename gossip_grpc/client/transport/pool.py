@@ -8,8 +8,6 @@ Each process, event loop and re-entrant call has its own pool. A pool has no loc
 finalizer may re-enter the client at any line.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from abc import ABC, abstractmethod

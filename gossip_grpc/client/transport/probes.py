@@ -4,8 +4,6 @@ The node pushes its state on a WatchNode stream. Health checks supply the same s
 with a rejected token, and in a process that must not have a thread waiting inside gRPC.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Callable, Collection, Mapping

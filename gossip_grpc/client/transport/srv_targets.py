@@ -4,8 +4,6 @@ Lookups run in short-lived threads, which start when a call or the monitor asks 
 old. So no call waits for DNS once an address is known, and nothing needs to be stopped, or restarted after a fork.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 from collections.abc import Sequence

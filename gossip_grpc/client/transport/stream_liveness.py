@@ -4,8 +4,6 @@ A proxy or mesh may choose a node for each call. The heartbeats then say nothing
 the stream again is the only way to move it.
 """
 
-from __future__ import annotations
-
 import math
 from typing import Any
 

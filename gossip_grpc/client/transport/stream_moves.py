@@ -8,8 +8,6 @@ always be on its way.
 A planned move must be harmless, so it first tries the streams at the new node, and is abandoned after a rejection.
 """
 
-from __future__ import annotations
-
 import logging
 import math
 import time

@@ -7,8 +7,6 @@ They wait for that error, because a retry loop would otherwise spin.
 Threads share the throttle without a lock: at worst, one more call is sent.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from copy import copy

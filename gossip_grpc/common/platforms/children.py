@@ -1,7 +1,5 @@
 """Starting and stopping child processes, and the syntax of their command lines."""
 
-from __future__ import annotations
-
 import os
 import re
 import shlex

@@ -1,7 +1,5 @@
 """A monotonic clock that keeps running while the machine is suspended."""
 
-from __future__ import annotations
-
 import sys
 import time
 

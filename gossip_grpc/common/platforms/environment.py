@@ -4,8 +4,6 @@ The command line changes its own: it silences gRPC, and unquotes GOSSIP_* variab
 locale with a UTF-8 one (PEP 538), under which tools such as grep give other results.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """The process's limit on open files. Each client and each peer needs a file descriptor."""
 
-from __future__ import annotations
-
 import errno
 import os
 import sys

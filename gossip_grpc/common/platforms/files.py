@@ -1,7 +1,5 @@
 """Opening files, making them durable, and naming them to SQLite."""
 
-from __future__ import annotations
-
 import os
 import sys
 import tempfile

@@ -1,7 +1,5 @@
 """Fork hooks. Windows cannot fork, and neither can some other builds of Python."""
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Callable

@@ -4,8 +4,6 @@ A lock belongs to an open file, so two opens exclude each other even in one proc
 lock. A forked child shares it until the child closes its copy.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from pathlib import Path

@@ -3,8 +3,6 @@
 Windows has no mode bits. Its files inherit the ACL of their directory, which is private below the user's profile.
 """
 
-from __future__ import annotations
-
 import errno
 import os
 import stat

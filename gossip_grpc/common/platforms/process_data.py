@@ -1,7 +1,5 @@
 """The memory and the threads of this process."""
 
-from __future__ import annotations
-
 import mmap
 import os
 import sys

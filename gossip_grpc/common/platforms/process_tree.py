@@ -1,7 +1,5 @@
 """The processes of a command: how to find and signal them, and a guard that keeps them from outliving this one."""
 
-from __future__ import annotations
-
 import os
 import signal
 import subprocess

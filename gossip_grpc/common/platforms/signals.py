@@ -1,7 +1,5 @@
 """The signals of each system, by purpose. The command line imports this first, so it imports almost nothing."""
 
-from __future__ import annotations
-
 import os
 import signal
 import sys

@@ -1,7 +1,5 @@
 """Socket options and datagrams."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import socket

@@ -1,7 +1,5 @@
 """The terminal and the standard streams."""
 
-from __future__ import annotations
-
 import errno
 import os
 import select

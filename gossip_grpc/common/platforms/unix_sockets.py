@@ -1,7 +1,5 @@
 """Unix sockets, which Python does not have on Windows."""
 
-from __future__ import annotations
-
 import socket
 import sys
 

@@ -1,7 +1,5 @@
 """Blocking waits that Ctrl-C can interrupt."""
 
-from __future__ import annotations
-
 import math
 import sys
 import time

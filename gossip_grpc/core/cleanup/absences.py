@@ -5,8 +5,6 @@ the folds that it has not received, until it is back or reaped. It must not dela
 some member is always dead would never free a share.
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.crdt.members import accusation_of
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND

@@ -12,8 +12,6 @@ so the next oldest member continues at whichever step an heir stops. An heir com
 a whole period. The majority then has them too, so that no later heir folds the same shares again.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Collection, Iterator, Sequence
 from itertools import islice

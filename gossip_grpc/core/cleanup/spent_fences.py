@@ -4,8 +4,6 @@ A fence (node/discovery/fences.py) hides another node's record until that node d
 record's tombstone does that job. The fence is not deleted, because that delete could overtake the tombstone.
 """
 
-from __future__ import annotations
-
 from itertools import islice
 from math import inf
 

@@ -1,7 +1,5 @@
 """Logs the holds that expire, and their successors, so that an operator can later see that a lock changed hands."""
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from math import inf
 

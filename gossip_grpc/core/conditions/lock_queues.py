@@ -1,7 +1,5 @@
 """The clients that wait for locks, at the deciding member (rule 2 of locks.py). Safety never depends on them."""
 
-from __future__ import annotations
-
 from bisect import insort
 from dataclasses import dataclass, field
 from math import inf

@@ -1,7 +1,5 @@
 """What a node announces about its own part in conditional writes: its list, its prefixes, and whether it can vote."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.conditions.promises import list_kept_generations
 from gossip_grpc.core.conditions.site_voters import VoterRules
 from gossip_grpc.core.node.lifecycle import Lifecycle

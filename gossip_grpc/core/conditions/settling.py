@@ -10,8 +10,6 @@ Without a majority, the node is not in sync anyway. A node that holds a group al
 no quorum. Otherwise the wait is limited, because a deciding member may be out of sync for other reasons.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from gossip_grpc.core.conditions.site_voters import VoterRules

@@ -7,8 +7,6 @@
    concern only one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from math import inf

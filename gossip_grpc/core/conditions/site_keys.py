@@ -3,8 +3,6 @@
 Sites have separate voters, so that each keeps working offline. Two sites that decided one key would both create it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossip_grpc.core.conditions.site_voters import VoterRules

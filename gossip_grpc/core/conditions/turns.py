@@ -5,8 +5,6 @@ So only the call that has waited longest gets its conflict, and the key is then 
 Turns only order the calls. They never change an outcome.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import NamedTuple
 

@@ -15,8 +15,6 @@ Two nodes in their final rounds must not rely on each other, nor block each othe
 returns to its bulk round, which discards its confirmations, and then confirms the other's data.
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.conditions.decider import join_names
 from gossip_grpc.core.copies.waits import (
     Copy,

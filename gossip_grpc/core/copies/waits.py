@@ -11,8 +11,6 @@ A member also covers an event that expired, or ended with a process, before it a
 has received (crdt/received_events.py), or names those that it has missed. They are lost once too few members remain.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable
 from dataclasses import dataclass
 from enum import IntEnum

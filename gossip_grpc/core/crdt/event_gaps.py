@@ -16,8 +16,6 @@ that the store does not hold. A delta carries the part of the sender's horizon t
 A subscriber that resumes from a position below the horizon may have missed events, too.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from gossip_grpc.core.model.records import Origin

@@ -13,8 +13,6 @@ Events are dropped `retention` seconds after delivery, and sooner above `MAX_RET
 so none is delivered twice. event_gaps.py detects the events that a store has missed.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 from heapq import heappop, heappush

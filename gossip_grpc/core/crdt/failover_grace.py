@@ -5,8 +5,6 @@ them is registered again. An instance on another machine has probably survived t
 Under overload, clients take longer to fail over, so every period ends later.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Iterable
 from dataclasses import dataclass, field
 from math import inf

@@ -17,8 +17,6 @@ clients can see, and reports changes to watchers. A register holds a plain value
 bound to its node; see leases.py), or a tombstone.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from math import inf
 

@@ -3,8 +3,6 @@
 This module only looks records up. core/members/ derives from them which members are alive.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from gossip_grpc.core.crdt.leases import Leases

@@ -17,8 +17,6 @@ This module indexes the merged records by set and element. An addition that has 
 kept sorted.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 from itertools import islice
 

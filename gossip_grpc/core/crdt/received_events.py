@@ -6,8 +6,6 @@ predecessor, so it vouches for the sequences between the two. Without a missed e
 An entry stays true forever. One that was dropped can only make a wait report a loss, and never confirm one.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 
 from gossip_grpc.common.session_tokens import EventRange

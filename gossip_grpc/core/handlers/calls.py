@@ -1,7 +1,5 @@
 """Handles pulls and pushes: what their responses and failures mean for joining, the voters, sites and rounds."""
 
-from __future__ import annotations
-
 import random
 from dataclasses import dataclass
 from typing import cast

@@ -1,7 +1,5 @@
 """Handles the links to neighbours: their opening and closing, their messages, and the digests in their heartbeats."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossip_grpc.core.broadcast import Broadcast

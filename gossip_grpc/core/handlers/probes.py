@@ -3,8 +3,6 @@
 This module decides which of them a request or a result belongs to, and which probes are relayed over links.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import dataclass
 from functools import partial

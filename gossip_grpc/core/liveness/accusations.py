@@ -1,7 +1,5 @@
 """Writes and withdraws this node's accusations, which correspond to SWIM's suspect messages."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossip_grpc.core.broadcast import Broadcast

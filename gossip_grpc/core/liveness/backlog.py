@@ -5,8 +5,6 @@ therefore leaves a sample of the writes that this node lacks, and the node is be
 can be lost in the same way, so the node is also behind if heartbeats keep differing and no peer's digest arrives.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Container, Iterator
 from itertools import islice

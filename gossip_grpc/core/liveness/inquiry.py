@@ -22,8 +22,6 @@ Only the methods in this file change a state or a deadline. A time is infinite i
 happened.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import Enum, auto
 from math import inf

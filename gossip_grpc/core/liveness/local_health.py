@@ -3,8 +3,6 @@
 A node that is short of CPU, or to which several peers respond slowly, is a poor judge of others.
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
 from gossip_grpc.core.replica.store import Store
 

@@ -13,8 +13,6 @@ becomes dead there too.
 `members forget` writes a record like an accusation, for one generation and its incarnations so far.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 from dataclasses import dataclass
 

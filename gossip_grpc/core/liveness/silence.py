@@ -5,8 +5,6 @@ heard nothing for `silence_probe_delay` probes its monitors, and is isolated if 
 too. Time during which this process was stalled is no evidence, and recently observed delays extend the wait.
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.liveness.failure_detection import LOCAL_PAUSE_THRESHOLD, FailureDetection
 from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.membership import Membership

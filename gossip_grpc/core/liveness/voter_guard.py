@@ -9,8 +9,6 @@ nor acknowledges them, which is as safe as losing the message. A dispute ends in
 - Otherwise its voters *outbid* the sets, by committing themselves again under a higher ballot (reconfiguration.py).
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.liveness.quorum import Quorum
 from gossip_grpc.core.liveness.sync_state import SyncTracker
 from gossip_grpc.core.members.membership import Membership

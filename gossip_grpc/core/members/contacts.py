@@ -1,7 +1,5 @@
 """What this node learns about peers from its own calls and theirs. None of it is gossiped."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from typing import NamedTuple

@@ -18,8 +18,6 @@ member stays dead until the accusations of the other side have arrived, as the o
 a member that is still offline would come back to life, and then die again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Container
 from enum import Enum, auto
 from typing import NamedTuple

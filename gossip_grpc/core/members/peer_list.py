@@ -4,8 +4,6 @@ A join or a status change costs a binary search instead of a pass over all membe
 are peers; this module only indexes them.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Callable, Collection, Iterable
 

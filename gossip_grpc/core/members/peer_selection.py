@@ -1,7 +1,5 @@
 """Peer selection for gossip rounds: uniformly at random, or round-robin."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Mapping, Sequence
 from collections.abc import Set as AbstractSet

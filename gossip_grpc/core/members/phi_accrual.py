@@ -16,8 +16,6 @@ threshold is not a verdict. A member is *overdue* `acceptable_pause` before its 
 liveness/probing.py probes it during that time.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Mapping
 from dataclasses import dataclass

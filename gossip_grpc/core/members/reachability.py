@@ -1,7 +1,5 @@
 """Records why calls to members fail, and finds one-way partitions. It knows nothing of member statuses."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 
 from gossip_grpc.core.model.records import UnreachableReason

@@ -12,8 +12,6 @@ Rings, monitors and accusations follow Fireflies (Johansen, Allavena and van Ren
 signatures.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right, insort
 from collections.abc import Container
 from functools import lru_cache

@@ -18,8 +18,6 @@ A member that is *cut off* beyond a lost link (lost_routes.py) needs no accuser.
 side that could confirm the loss.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from enum import StrEnum

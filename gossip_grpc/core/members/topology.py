@@ -1,7 +1,5 @@
 """Keeps the site map (sites.py) current, and tells what it means for the local node. It decides no member's status."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 
 from gossip_grpc.core.crdt.members import member_of

@@ -5,8 +5,6 @@ are put off for as long as the same writers keep writing. A broken tree is still
 writer seems to have stopped, so the node announces, and its neighbours respond with the writes that it lacks.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Set as AbstractSet
 from math import inf

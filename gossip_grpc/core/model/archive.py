@@ -7,8 +7,6 @@ Entries come in immutable *batches*, each of which is the value of a reserved ke
 takes effect; this module knows nothing of the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Mapping
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ A record does not say how large its batch is, so a receiver cannot wait for the 
 in one message, and each receiver merges a message in one step.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Iterator, Sequence
 
 from gossip_grpc.core.model.records import Kind, Lease, Record, Value

@@ -22,8 +22,6 @@ clocks from peers must be below a ceiling that rises with time (`max_accepted_cl
 clock beyond wall time only by a fixed total (`MAX_SESSION_ADVANCE`).
 """
 
-from __future__ import annotations
-
 from gossip_grpc.common.session_tokens import WALL_TIME_CLOCKS
 from gossip_grpc.errors import LocalError, Reason, RemoteError
 

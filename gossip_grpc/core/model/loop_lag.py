@@ -7,8 +7,6 @@ A node that is behind runs fewer timed rounds, retries and redials, batches its 
 the timeouts of dials and probes, and puts off clock comparisons. A closed connection is still probed immediately.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from math import inf
 

@@ -5,8 +5,6 @@ read or split. So a write costs one binary search over the block bounds, a read 
 sorts everything, however many items were added since the last listing.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_left, bisect_right
 from collections.abc import Iterable, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Across sites, only silence ends a connection. A ping waits behind the data of it
 bulk data hardly ever pings, and relies on the acknowledgements of TCP instead.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, replace
 from math import inf
 

@@ -21,8 +21,6 @@ number of changes, not of origins. It also lets a digest list only the recently 
 others. A receiver with the same hash needs nothing more (node/wire/digests.py).
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import islice, pairwise

@@ -1,7 +1,5 @@
 """The sets of members whose majority is the cluster's majority, and how two nodes merge what they know of them."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossip_grpc.core.model.records import Origin

@@ -13,8 +13,6 @@ The second row keeps the disk of a former member from connecting its old cluster
 node of a cluster knows all of its origins forever (model/archive.py), so a small sample is enough.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping, Sequence
 from heapq import nsmallest
 from typing import NamedTuple

@@ -20,8 +20,6 @@ generation owns the node id, because its member record wins the merge. Correctne
    running unless they accuse it within `CONFLICT_TIMEOUT`. A starting node adds the time that they tolerate.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from typing import cast

@@ -10,8 +10,6 @@ because leases are not part of the fingerprint. So the writer writes the values 
   of the cluster.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from itertools import islice, takewhile
 

@@ -4,8 +4,6 @@ The node waits a few seconds at most, until two remaining peers have all its dat
 context. Otherwise its last writes would never be settled, and would keep its origin listed.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 

@@ -10,8 +10,6 @@ A write that adds nothing always fits, and so does a delete: its tombstone yield
 What keeps a cluster working has a *reserve*, which it may use even if other data has filled the store.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 

@@ -3,8 +3,6 @@
 Rows may come in any order. Records depend on each other, so they are inserted in phases.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Mapping
 from itertools import groupby

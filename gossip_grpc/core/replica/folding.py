@@ -12,8 +12,6 @@ A fold's share must never arrive before its voids. It is therefore written last 
 delivers an origin's records in order. cleanup/fold_planner.py decides which node folds, and when.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterator, Sequence
 

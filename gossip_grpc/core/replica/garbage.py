@@ -3,8 +3,6 @@
 model/tombstones.py explains when a tombstone may be purged. This module knows nothing of peers.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from itertools import islice
 from typing import Protocol

@@ -29,8 +29,6 @@ member go writes `ROOTS_SINCE_KEY`, and no later root is older than that write. 
 to every later put and delete, because of its clock.
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import FINAL_RENEWAL, Kind, Lineage, Origin, Record

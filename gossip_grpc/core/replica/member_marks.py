@@ -1,7 +1,5 @@
 """Indexes what the members announce about their stores (compatibility.py), so that no write has to scan them."""
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from gossip_grpc.core.model.records import Record

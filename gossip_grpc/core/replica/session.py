@@ -15,8 +15,6 @@ the node ignores a clock that is a plausible time, so that a wrong wall clock bl
 with CLOCK_POISON. After an ignored clock, the next write may lose to one that the earlier call found at its node.
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossip_grpc.common.session_tokens import MAX_EXACT_DOTS, EventRange, join

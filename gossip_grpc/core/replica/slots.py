@@ -4,8 +4,6 @@ Each data type has a `RecordIndex`, which looks up its records, derives the valu
 changes to watchers. This module does not know where a record came from.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Mapping, Sequence
 from itertools import groupby
 from typing import Any, Protocol

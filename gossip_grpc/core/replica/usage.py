@@ -1,7 +1,5 @@
 """How many records and bytes a store holds of each data type, for its limits, `status` and the metrics."""
 
-from __future__ import annotations
-
 from collections.abc import Sized
 from enum import StrEnum
 from typing import NamedTuple

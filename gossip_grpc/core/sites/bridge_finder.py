@@ -13,8 +13,6 @@ Branches can seldom dial each other, and a chain has hundreds. So a branch probe
 and then retries only one of them in each `BRANCH_RETRY_INTERVAL`.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from functools import partial
 from math import inf

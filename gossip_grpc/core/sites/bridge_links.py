@@ -7,8 +7,6 @@ transfers use another connection, and later writes overtake it.
 An idle bridge accepts twice its window. Otherwise a larger write could never show that the link is fast enough for it.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from math import inf
 

@@ -1,7 +1,5 @@
 """Connects the engine to the components for several sites. They all rest while the cluster has no site map."""
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 from typing import cast

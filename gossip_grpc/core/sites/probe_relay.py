@@ -5,8 +5,6 @@ the first copy. Flooding costs a few frames for each member, but needs no correc
 chain of links leads to it. Probes are rare, since they follow only a missed heartbeat or a change of the voters.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Collection
 from math import inf

@@ -1,7 +1,5 @@
 """Describes the other sites for an operator, from one node's point of view."""
 
-from __future__ import annotations
-
 from collections import Counter
 from typing import NamedTuple
 

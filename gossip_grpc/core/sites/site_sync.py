@@ -12,8 +12,6 @@ are separate rounds, so that a branch office uploads its sales while it download
 | a site responds, but stays partitioned                  | the member that responds                   |
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from math import inf
 

@@ -3,8 +3,6 @@
 An earlier round, or a heartbeat with an equal hash, proves nothing about now: it may have waited in a queue.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from gossip_grpc.common.backoff import Backoff

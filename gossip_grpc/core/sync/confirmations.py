@@ -5,8 +5,6 @@ nothing here, and the state is one sequence for each origin. Evidence arrives la
 too many unconfirmed writes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container, Iterable
 from typing import NamedTuple
 

@@ -8,8 +8,6 @@ connect all members, so the cluster has converged if all neighbours have. A diff
 that a large cluster ignores a lone mismatch, which is usually a broadcast in flight.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from gossip_grpc.core.members.rings import ring_position

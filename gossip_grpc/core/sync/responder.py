@@ -1,7 +1,5 @@
 """The responding side of an anti-entropy round. scheduler.py is the side that starts it."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.cluster_size import ClusterSize
 from gossip_grpc.core.members.membership import Membership, Peer

@@ -35,8 +35,6 @@ The scheduler does no IO. It queues each request as a `Call`, and the engine pas
 responder's side is `Engine.on_pull` and `Engine.on_push_chunk`.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from functools import partial

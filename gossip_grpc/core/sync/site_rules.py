@@ -5,8 +5,6 @@ transfer waits if a running one brings some of the same writes, or if it would l
 still deliver. A joining node is referred to the members of its own site.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from math import inf
 

@@ -5,8 +5,6 @@ site's other members, make the difference: a node that has synced with most of t
 elsewhere.
 """
 
-from __future__ import annotations
-
 from collections.abc import Container
 
 from gossip_grpc.core.members.membership import Membership, MemberState

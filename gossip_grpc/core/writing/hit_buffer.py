@@ -10,8 +10,6 @@ interrupt them and call the node. Instead they read optimistically, and `_commit
 node's thread nor another caller has changed anything meanwhile.
 """
 
-from __future__ import annotations
-
 from math import inf
 from typing import Protocol
 

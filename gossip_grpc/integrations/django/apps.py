@@ -1,7 +1,5 @@
 """The Django application, which validates the settings at startup and in `manage.py check`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from django.apps import AppConfig

@@ -1,7 +1,5 @@
 """The `GOSSIP_GRPC` setting, and the client, limiter and mirror that a process creates from it."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections.abc import Callable, Mapping

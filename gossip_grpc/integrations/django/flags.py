@@ -1,7 +1,5 @@
 """Feature flags, read from a mirror. Only the first read in a process waits for a node."""
 
-from __future__ import annotations
-
 from gossip_grpc.integrations import flags
 from gossip_grpc.integrations.django.conf import get_state
 

@@ -1,7 +1,5 @@
 """The rate limit middleware and view decorator, for synchronous and asynchronous views."""
 
-from __future__ import annotations
-
 import inspect
 from collections.abc import Callable, Iterable
 from functools import wraps

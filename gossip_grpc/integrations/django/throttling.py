@@ -1,7 +1,5 @@
 """Throttle classes for Django REST Framework. They replace its classes of the same names, and use the same rates."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from rest_framework import throttling

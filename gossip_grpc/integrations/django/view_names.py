@@ -11,8 +11,6 @@ suffix.
 No suffix contains data of a request, since a client could then choose a fresh limit.
 """
 
-from __future__ import annotations
-
 import inspect
 import sys
 from collections.abc import Callable, Hashable, Iterator, Mapping

@@ -3,8 +3,6 @@
 The methods block. Those named `try_...` need no IO, and return None if the backend must be asked.
 """
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The keys of the `limits` library: their counters, and the limits that they state."""
 
-from __future__ import annotations
-
 import hashlib
 from functools import lru_cache
 

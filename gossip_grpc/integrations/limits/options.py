@@ -1,7 +1,5 @@
 """Parses the URI and the options of a storage."""
 
-from __future__ import annotations
-
 import math
 import re
 from collections.abc import Iterator

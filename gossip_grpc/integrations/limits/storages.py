@@ -1,7 +1,5 @@
 """The storage classes that `limits` creates from a URI."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -3,8 +3,6 @@
 All three carry the name of the service. The listener has its route inline, so clients need no route discovery (RDS).
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection
 from functools import lru_cache
 from itertools import groupby

@@ -7,8 +7,6 @@ catalog does not know are withheld, not sent as empty, so that a client keeps th
 server also briefly withholds an empty service from a reconnecting client, since its node may have restarted too.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import logging

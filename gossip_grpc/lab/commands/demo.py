@@ -1,7 +1,5 @@
 """`gossip-grpc demo`: runs a cluster on this machine, displays it, and always stops it at the end."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import signal

@@ -4,8 +4,6 @@ Green marks a state that matches the majority, yellow one that does not yet, and
 indicator. This module imports rich, so import it only when there is a terminal.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Mapping
 from contextlib import asynccontextmanager

@@ -1,7 +1,5 @@
 """The demo's plain view: one line per finished step, and a table at the end. No colours and no redrawing."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 

@@ -1,7 +1,5 @@
 """Commands to try on the cluster of `gossip-grpc demo --keep`. They work as printed."""
 
-from __future__ import annotations
-
 import json
 import shutil
 import sys

@@ -3,8 +3,6 @@
 Each command has its own module, which is imported on first use. A command is unavailable if its module is missing.
 """
 
-from __future__ import annotations
-
 import math
 import sys
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """`gossip-grpc simulate check`: runs random clusters with random faults through all checkers."""
 
-from __future__ import annotations
-
 import os
 import re
 from contextlib import closing

@@ -1,7 +1,5 @@
 """`gossip-grpc simulate cluster`: runs a scenario with real engines in virtual time, and prints statistics."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from dataclasses import replace
 from importlib.resources import files

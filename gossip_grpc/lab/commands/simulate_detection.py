@@ -1,7 +1,5 @@
 """`gossip-grpc simulate detection`: measures detection time, false positives and traffic of the failure detector."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """`gossip-grpc simulate rumor`: the rumor mongering models of Demers et al., with the paper's metrics."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Helpers for parameter sweeps: options that take several values, and means with their standard errors."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable, Sequence
 from typing import TYPE_CHECKING, Any

@@ -1,7 +1,5 @@
 """`gossip-grpc simulate spread`: how many rounds an update takes to reach all nodes, compared with theory."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import product

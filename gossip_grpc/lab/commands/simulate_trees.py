@@ -1,7 +1,5 @@
 """`gossip-grpc simulate trees`: measures the cost and latency of a write on the broadcast trees."""
 
-from __future__ import annotations
-
 from dataclasses import asdict
 from pathlib import Path
 from typing import TYPE_CHECKING, Any

@@ -3,8 +3,6 @@
 This module does no IO: the caller passes in observed states and their times.
 """
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Collection, Iterable, Mapping
 from dataclasses import dataclass, field

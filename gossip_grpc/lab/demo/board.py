@@ -1,7 +1,5 @@
 """The demo's display state: steps, nodes and totals. `Story` writes it, and views read it."""
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from enum import StrEnum
 

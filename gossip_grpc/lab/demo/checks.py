@@ -3,8 +3,6 @@
 This module does no IO, so that tests can feed it every kind of failure.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 

@@ -3,8 +3,6 @@
 Each process has its own session, so that Ctrl-C and SIGHUP reach only the demo, which then stops the nodes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

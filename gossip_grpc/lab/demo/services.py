@@ -3,8 +3,6 @@
 http    80/tcp    www    # WorldWideWeb HTTP
 """
 
-from __future__ import annotations
-
 import re
 from dataclasses import dataclass
 from importlib import resources

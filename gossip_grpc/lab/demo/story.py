@@ -4,8 +4,6 @@
 the nodes, and compares the two with checks.py.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Awaitable, Callable, Coroutine, Iterable, Iterator, Mapping, Sequence

@@ -5,8 +5,6 @@ marker for each series. matplotlib is imported only when a plot is drawn, and on
 no global state, and no user settings.
 """
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field

@@ -23,8 +23,6 @@ updates sent, useful or not, divided by n. t_last is the cycle in which the last
 cycle in which a node learns it, without the source and the nodes that never do.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

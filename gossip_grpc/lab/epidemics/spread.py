@@ -12,8 +12,6 @@ informed nodes start one, since the others have nothing to send. *Updates* are t
 lost or not. Push sends it unconditionally. With pull and push-pull, digests show which side lacks it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 

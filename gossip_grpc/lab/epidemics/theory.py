@@ -11,8 +11,6 @@ share of nodes that do not know yet; s the share that never learns (residue); m 
 | Doerr, Kostrygin, Randomized Rumor Spreading Revisited, ICALP 2017 | lossy pull and push-pull |
 """
 
-from __future__ import annotations
-
 import math
 
 from gossip_grpc.core.replica.digests import Strategy

@@ -13,8 +13,6 @@ round, and must not know which nodes know the update.
 | small-world | 2 on each side of a ring; a tenth of the links leads to random places instead (Watts, Strogatz 1998) |
 """
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import StrEnum

@@ -1,7 +1,5 @@
 """Executes the actions of a schedule in a simulated world, and checks its expectations."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random

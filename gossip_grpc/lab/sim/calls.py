@@ -8,8 +8,6 @@ A push of several messages sends each message after the response to the previous
 stream: if one message is lost, so are all later ones.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Generator
 from dataclasses import dataclass, field, replace
 from functools import partial

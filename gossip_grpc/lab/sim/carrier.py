@@ -4,8 +4,6 @@ The two take the place of gRPC and the kernel in a simulated node. They only dec
 node's real `PeerProtocol` interprets them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Any

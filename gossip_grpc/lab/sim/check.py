@@ -1,7 +1,5 @@
 """Runs schedules with all checkers enabled: a single schedule, or many seeds in a process pool."""
 
-from __future__ import annotations
-
 import gc
 import os
 from collections.abc import Callable, Generator, Iterable, Iterator, Sequence

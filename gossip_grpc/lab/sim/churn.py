@@ -3,8 +3,6 @@
 n1 is the seed and always runs. n2 and n3 disappear with their data and return, and all later nodes are short-lived.
 """
 
-from __future__ import annotations
-
 import random
 
 CHURN_PERIOD = 50

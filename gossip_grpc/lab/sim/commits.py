@@ -7,8 +7,6 @@ node learns that its disk is broken only when a commit fails. Its own writes sta
 committed, except for urgent records. A crash loses the rest, and the node resumes above the sequences that it has used.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from math import inf
 from typing import Any, Protocol

@@ -9,8 +9,6 @@ A lossy path also drops frames. TCP would retransmit them, but a real node also 
 It never drops heartbeats, hello or bye, so only those are retransmitted here.
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 from math import inf
 

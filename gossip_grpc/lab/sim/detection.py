@@ -5,8 +5,6 @@ first, in which traffic is counted and nodes may stall, causing false positives.
 because a stalled observer would distort the detection time.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """The event queue of the discrete-event simulation. Virtual time jumps from one event to the next."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from heapq import heappop, heappush
 from typing import Any

@@ -4,8 +4,6 @@ Visibility depends on a node's wall clock and on its membership view. It is left
 clock is changed or the node resumes from a pause.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 
 from gossip_grpc.core.crdt.leases import lease_of

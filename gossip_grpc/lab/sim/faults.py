@@ -7,8 +7,6 @@ of `--plant`.
 A patch replaces an attribute with a public name, and takes the same parameters. The core has no hooks for faults.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Hashable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import replace

@@ -3,8 +3,6 @@
 Workers add to counters and leave. The servers, of which n1 is the first heir, fail at random steps of the folds.
 """
 
-from __future__ import annotations
-
 import random
 
 FOLDING_SEEDS = (1, 3, 7)

@@ -5,8 +5,6 @@ that needs deletions and partitions is found sooner if the schedule is not full 
 writes conflict. Every schedule ends by repairing all faults and expecting convergence.
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

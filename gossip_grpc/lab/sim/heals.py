@@ -9,8 +9,6 @@ The backstop (checksum repair) fixes states that should not exist. There are two
 Any other cause is a bug.
 """
 
-from __future__ import annotations
-
 from enum import StrEnum
 
 from gossip_grpc.core.messages import Notice

@@ -3,8 +3,6 @@
 The checkers use it as ground truth. It never influences the simulated nodes.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Sequence, Set

@@ -5,8 +5,6 @@ one if its node's wall clock is past every wall clock reading up to that earlier
 every later write. The rule holds whatever happens in between: partitions, clock steps, restarts and restores.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """The simulated network: whether a message arrives, and how long it takes."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterable
 from dataclasses import dataclass

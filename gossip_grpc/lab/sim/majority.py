@@ -1,7 +1,5 @@
 """Checks that at most one side of a partition has a majority."""
 
-from __future__ import annotations
-
 from itertools import combinations
 
 from gossip_grpc.lab.sim.host import SimulatedHost

@@ -21,8 +21,6 @@
 ordering.py checks batches and events, and sites/checks.py has further checks for clusters with sites.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Hashable
 from math import isclose

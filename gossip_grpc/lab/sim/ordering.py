@@ -7,8 +7,6 @@
 |           | its subscribers of a gap. Without a fault, it has no reason to do so                                     |
 """
 
-from __future__ import annotations
-
 from dataclasses import dataclass, field
 
 from gossip_grpc.core.crdt.events import event_of

@@ -1,7 +1,5 @@
 """The statistics of a simulated world, as JSON."""
 
-from __future__ import annotations
-
 from collections import Counter
 from dataclasses import asdict
 from typing import Any

@@ -10,8 +10,6 @@ stopped member has been reaped. It compares with the previous calm, and counts o
 | anything else has happened                                             | has a majority, or names absent nodes |
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import pairwise
 

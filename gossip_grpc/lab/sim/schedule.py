@@ -13,8 +13,6 @@
 of its actions are removed, so a failing one can be shrunk. lab/sim/README.md describes each line.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable, Iterable, Mapping

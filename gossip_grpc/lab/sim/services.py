@@ -3,8 +3,6 @@
 A service has one instance, on a machine without a node. A worker's call ends with its node's process.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Simulated clients that carry a session between nodes. Each makes one call at a time, and waits for missing writes."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip_grpc.core.engine import Engine

@@ -4,8 +4,6 @@ It uses delta debugging (Zeller and Hildebrandt, "Simplifying and Isolating Fail
 2002) on the timed lines, then on the cluster's size and settings, and repeats until nothing more can be removed.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Callable, Iterable, Iterator
 

@@ -1,7 +1,5 @@
 """The value syntax of scenarios: a parser and a formatter each for durations, sizes, percentages and latencies."""
 
-from __future__ import annotations
-
 import json
 import re
 from collections.abc import Callable

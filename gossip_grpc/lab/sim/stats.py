@@ -1,7 +1,5 @@
 """Collects the traffic and the convergence times of a simulated cluster while it runs."""
 
-from __future__ import annotations
-
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence

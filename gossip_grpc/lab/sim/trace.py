@@ -1,7 +1,5 @@
 """The trace of a world, with one line per event. The same schedule and seed give the same trace."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from itertools import islice
 from typing import Any, NamedTuple

@@ -5,8 +5,6 @@ that size. Real engines cannot reach such sizes in one process: each holds a rec
 grow quadratically.
 """
 
-from __future__ import annotations
-
 import random
 from collections import Counter
 from collections.abc import Callable, Iterable

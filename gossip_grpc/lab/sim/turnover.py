@@ -3,8 +3,6 @@
 No node runs throughout, and the network has no faults. Each burst of changes ends in a calm (resilience.py).
 """
 
-from __future__ import annotations
-
 import random
 
 from gossip_grpc.core.node.leaving import LEAVE_TIMEOUT

@@ -4,8 +4,6 @@ The simulation is deterministic: the same schedule and seed produce the same tra
 its own named random source, so removing one action does not change the others.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 from math import nextafter

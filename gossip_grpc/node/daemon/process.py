@@ -5,8 +5,6 @@ apply immediately, and the others at the next start. A signal that was ignored w
 such as SIGHUP under nohup.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import gc

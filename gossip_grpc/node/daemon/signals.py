@@ -1,7 +1,5 @@
 """Captures signals from the very start of the process, which is why this module imports almost nothing."""
 
-from __future__ import annotations
-
 import signal
 from functools import cache
 from typing import TYPE_CHECKING

@@ -4,8 +4,6 @@ Imported modules stay in memory for the life of the node. So ordinary flags are 
 loaded only for help and usage errors.
 """
 
-from __future__ import annotations
-
 import os
 import sys
 from collections.abc import Mapping, Sequence

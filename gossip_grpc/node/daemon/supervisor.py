@@ -3,8 +3,6 @@
 Sending never blocks. A message that the socket does not accept immediately is sent with the next one.
 """
 
-from __future__ import annotations
-
 import os
 import socket
 import time

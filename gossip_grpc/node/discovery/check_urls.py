@@ -1,7 +1,5 @@
 """What a health check may not contain, because all nodes may store it."""
 
-from __future__ import annotations
-
 import re
 
 from gossip_grpc.errors import LocalError

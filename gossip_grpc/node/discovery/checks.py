@@ -4,8 +4,6 @@ A check may connect only to the instance's own host, so that clients cannot make
 resolves a name, but takes the address that `host_lookups.py` has accepted.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import random

@@ -5,8 +5,6 @@ from its own restart, so it asks its peers for how long the cluster has been up.
 node's own start, while an instance of the list awaits its holder or its first check.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

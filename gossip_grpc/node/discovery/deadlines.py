@@ -1,7 +1,5 @@
 """Named deadlines for a state machine that takes the time as an argument."""
 
-from __future__ import annotations
-
 import math
 from heapq import heapify, heappop, heappush
 

@@ -1,7 +1,5 @@
 """Finds the address of the instances that run on the node's own machine."""
 
-from __future__ import annotations
-
 from contextlib import suppress
 
 from gossip_grpc.errors import LocalError

@@ -3,8 +3,6 @@
 The file is part of the node's configuration, so its checks may run commands, which checks from clients may not.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 from collections.abc import Awaitable, Callable, Mapping

@@ -1,7 +1,5 @@
 """Keeps encoded DNS responses, because building one costs ten times as much as sending it. None is ever stale."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import Callable

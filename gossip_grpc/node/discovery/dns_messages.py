@@ -1,7 +1,5 @@
 """Decodes DNS queries and encodes responses with dnspython. What the names mean is up to dns_zone.py."""
 
-from __future__ import annotations
-
 import re
 import struct
 from collections.abc import Sequence

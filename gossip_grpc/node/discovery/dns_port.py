@@ -1,7 +1,5 @@
 """The node's DNS listener, on UDP and TCP. Clients are unauthenticated, so every resource has a limit."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

@@ -23,8 +23,6 @@ SERVFAIL, so that resolvers try another server and proxies keep their last resul
 instances may be registering again (`completeness.py`).
 """
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator

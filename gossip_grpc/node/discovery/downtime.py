@@ -10,8 +10,6 @@ A run that has only restored an instance proves nothing about it, or a crash loo
 keeps the start of the first outage until a holder calls.
 """
 
-from __future__ import annotations
-
 from math import inf
 
 from gossip_grpc.core.crdt.members import accusation_of

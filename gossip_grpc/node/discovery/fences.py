@@ -7,8 +7,6 @@ A node has at most one fence for each record, with at most the holders of that r
 record is gone (core/cleanup/spent_fences.py). Fences have their own key range, so lookups never scan them.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from contextlib import suppress
 

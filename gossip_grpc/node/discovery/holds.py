@@ -4,8 +4,6 @@ Each node applies the rule whenever it reads an instance, by the holds in its ow
 than it admits, so no list has both a holder and its successor, whatever becomes of their registrations.
 """
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import cast
 

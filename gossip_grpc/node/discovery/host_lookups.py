@@ -1,7 +1,5 @@
 """Resolves the host names of a node's own instances, for their health checks, A records and xDS endpoints."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

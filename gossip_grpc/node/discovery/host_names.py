@@ -1,7 +1,5 @@
 """Tells host names from IP addresses, and where each of them is valid. No name is resolved."""
 
-from __future__ import annotations
-
 import re
 from functools import lru_cache
 from ipaddress import ip_address

@@ -1,7 +1,5 @@
 """Validates what describes an instance: its tags, metadata, ID and weight. They may contain any printable text."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 
 from gossip_grpc.common.instance_lists import MAX_WEIGHT, is_plain_tag

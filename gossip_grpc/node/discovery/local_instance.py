@@ -1,7 +1,5 @@
 """One service instance at one node: the claims of its holders, and its health. It knows no store and no time."""
 
-from __future__ import annotations
-
 import math
 from dataclasses import dataclass
 from enum import Enum, auto

@@ -13,8 +13,6 @@ A node's order names the addresses of its machine, and so does not depend on whe
 So a virtual IP address leaves the maintenance when another machine takes it over and registers it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import suppress
 from typing import NamedTuple, cast

@@ -9,8 +9,6 @@ An instance that moves keeps its health. If the new node had not heard of that h
 check, and hides no healthy record until then.
 """
 
-from __future__ import annotations
-
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 

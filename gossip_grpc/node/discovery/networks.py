@@ -3,8 +3,6 @@
 It need not: a private address may be used at two branches behind NAT, and a loopback address on every host.
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store

@@ -23,8 +23,6 @@ Between nodes, three rules apply:
    stamps the claim again instead, unless that was deregistered.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress

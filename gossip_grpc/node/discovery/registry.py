@@ -1,7 +1,5 @@
 """Runs the registry's state machine (`registrations.py`) in a node: its timer, health checks, name lookups and logs."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import Callable, Iterator

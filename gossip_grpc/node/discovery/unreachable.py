@@ -1,7 +1,5 @@
 """Lists the instances at sites that this node cannot reach. Lookups hide them, but an overview must not turn green."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from heapq import merge
 

@@ -1,7 +1,5 @@
 """Ranks other zones by their round-trip times, for lookups that return the nearest instances first."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable, Iterable

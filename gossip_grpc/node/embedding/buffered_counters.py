@@ -3,8 +3,6 @@
 Only plainly valid arguments take this path. All others take the ordinary one, which raises the proper error.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

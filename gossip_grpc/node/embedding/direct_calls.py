@@ -7,8 +7,6 @@ A call is looked up by its response reader, because each function here computes 
 call with another reader, such as one that a mirror has wrapped, takes the ordinary path.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import lru_cache
 from typing import Any

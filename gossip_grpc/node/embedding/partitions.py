@@ -1,7 +1,5 @@
 """Cuts embedded nodes off from each other, for `gossip_grpc.testing`. Their client ports are not affected."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Collection
 

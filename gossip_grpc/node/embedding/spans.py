@@ -1,7 +1,5 @@
 """The spans of a node, and their export from a daemon. Imported only if `tracing` is on."""
 
-from __future__ import annotations
-
 import os
 import threading
 from collections import defaultdict

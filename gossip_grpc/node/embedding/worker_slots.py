@@ -6,8 +6,6 @@ node ID and a data directory, and continues as the node that used it before. Mem
 grow with the number of concurrent workers, and not with time.
 """
 
-from __future__ import annotations
-
 import dataclasses
 import re
 import secrets

@@ -1,7 +1,5 @@
 """The child process that runs a host's node. limiter/host/node_process.py describes its input and output."""
 
-from __future__ import annotations
-
 import json
 import logging
 import os

@@ -4,8 +4,6 @@ A sync is not enough, because a table keeps its hits until the next batch, and f
 query asks every host for a batch now. Each answers with its last write, and the new node waits for those writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Chooses where a host's node listens. All hosts have the same seeds, so it takes one that is local and free."""
 
-from __future__ import annotations
-
 import socket
 from collections.abc import Iterator
 from contextlib import suppress

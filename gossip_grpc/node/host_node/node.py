@@ -4,8 +4,6 @@ The node's identity and data are in a slot (worker_slots.py), so a new holder co
 data may have a slot for each worker. The node takes over the hits of the unused slots, and deletes them.
 """
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import logging

@@ -8,8 +8,6 @@ difference and adds it.
 a counter that names the keys, and other hosts then discard their unsent hits of those keys.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Callable, Sequence

@@ -4,8 +4,6 @@ A link would not do: it leads only to a neighbour, and delays or drops its frame
 member has responded on the stream. server/transport/streamed_calls.py is the other end.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable
 from contextlib import suppress

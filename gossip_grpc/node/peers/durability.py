@@ -1,7 +1,5 @@
 """Passes the store's changes to the disk, and holds back what peers may not see yet by core/disclosure.py."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable

@@ -1,7 +1,5 @@
 """Classifies why a call to a peer failed, so that the core never has to read error text."""
 
-from __future__ import annotations
-
 import errno
 import os
 

@@ -4,8 +4,6 @@ A rejected key stays rejected until an operator replaces a file, and each attemp
 redials, that is a gigabyte a day on the metered link of a branch.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass
 

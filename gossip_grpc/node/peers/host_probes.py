@@ -3,8 +3,6 @@
 The kernel completes or refuses the handshake even if the node's process is stalled or has no CPU.
 """
 
-from __future__ import annotations
-
 import asyncio
 import errno
 import socket

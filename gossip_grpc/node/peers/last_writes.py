@@ -3,8 +3,6 @@
 It needs none of the node's background tasks, because `asyncio.run` cancels them all at once.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from contextlib import suppress

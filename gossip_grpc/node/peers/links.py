@@ -9,8 +9,6 @@ frame is a hello, which identifies the sender. A graceful close ends with a bye 
   whichever side has opened it.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from math import inf

@@ -1,7 +1,5 @@
 """Makes a running node contact seeds that are not in its configuration, for `members join`."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import suppress
 

@@ -1,7 +1,5 @@
 """Logs what goes wrong with peers, and keeps the latest errors for `status`."""
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 

@@ -1,7 +1,5 @@
 """Measures the round-trip time to a member, and the difference between the two wall clocks."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import time

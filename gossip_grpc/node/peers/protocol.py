@@ -17,8 +17,6 @@ clock, and both carry the same bytes. After every input, including a client's wr
 * Incoming calls go to `handle_push`, `handle_pull` and `handle_probe`. Return their exceptions to the caller as errors.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Generator, Iterable, Iterator, Sequence
 from typing import Any, cast
 

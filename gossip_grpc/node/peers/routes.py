@@ -1,7 +1,5 @@
 """Resolves host names, and determines from the routing table which address this node should advertise."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import dataclasses

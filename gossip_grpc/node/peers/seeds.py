@@ -1,7 +1,5 @@
 """The addresses through which a node finds its cluster: the configured seeds, and the members that it remembers."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from functools import partial

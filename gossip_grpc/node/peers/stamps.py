@@ -4,8 +4,6 @@ They let each node measure propagation latency, and let a trace show the nodes t
 arrive by anti-entropy have no stamps.
 """
 
-from __future__ import annotations
-
 import time
 from collections.abc import Callable, Collection, Iterable
 from typing import Protocol

@@ -4,8 +4,6 @@ Anti-entropy cannot carry the *urgent* records of core/disclosure.py, since a de
 writes. So they are pushed as rumors, and resent until they are on disk.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import Callable, Hashable

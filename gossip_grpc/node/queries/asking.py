@@ -1,7 +1,5 @@
 """The asking node's side of a query: collects exactly one answer for each addressed member, by the deadline."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import AsyncGenerator, Collection, Iterator

@@ -5,8 +5,6 @@ answers of its subtree, so a query usually costs two link messages per member an
 here: a relay reports the members that it cannot serve, and the asking node calls them directly.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections import defaultdict

@@ -4,8 +4,6 @@ The query's payload is the request. The answer's is the response, or a google.rp
 The query's ID marks it as a call. No client can choose an ID, so no client can call a method that is meant for peers.
 """
 
-from __future__ import annotations
-
 import asyncio
 import secrets
 

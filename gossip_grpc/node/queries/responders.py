@@ -1,7 +1,5 @@
 """Passes the queries that reach this node to its responders: each at most once, and none after its deadline."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable

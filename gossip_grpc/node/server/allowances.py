@@ -10,8 +10,6 @@ A key whose total comes within the pool's size of the limit is *recalled*: allow
 gives out the last hits only after each limiter has confirmed the recall, or its lease has ended.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field

@@ -1,7 +1,5 @@
 """Reads a page of keys as a snapshot, so that an atomic batch cannot change the page halfway."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import islice

@@ -5,8 +5,6 @@ a `Caller`, and gets back messages or a `ProtocolError`, so limits, permissions 
 module does not depend on gRPC.
 """
 
-from __future__ import annotations
-
 import contextlib
 from collections import Counter
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence

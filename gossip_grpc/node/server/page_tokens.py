@@ -9,8 +9,6 @@ therefore continues, with a warning, once the other members have shown that they
 A node that was out of sync at the first page may lack far more, and does not.
 """
 
-from __future__ import annotations
-
 import base64
 from contextlib import suppress
 from functools import partial

@@ -5,8 +5,6 @@ changing state. A missed deadline cancels it only at an await, so no write is le
 other tasks regularly, however much data the node has.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence

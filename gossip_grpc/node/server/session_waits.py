@@ -5,8 +5,6 @@ wait. Rumors normally arrive within milliseconds; after that the node fetches th
 without waiting for an anti-entropy round. core/replica/session.py defines when a session is satisfied.
 """
 
-from __future__ import annotations
-
 import asyncio
 from functools import partial
 from typing import Any

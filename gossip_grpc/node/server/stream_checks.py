@@ -1,7 +1,5 @@
 """Ends a stream as soon as a check fails, such as that of its caller's permission. Does not depend on gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Callable

@@ -1,7 +1,5 @@
 """Checks a backup, and reads it from a file or a pipe, with or without gzip."""
 
-from __future__ import annotations
-
 import contextlib
 import gzip
 import os

@@ -1,7 +1,5 @@
 """Backs up a running node, restores a backup into a data directory, and shows the contents of either."""
 
-from __future__ import annotations
-
 import contextlib
 import os
 import shutil

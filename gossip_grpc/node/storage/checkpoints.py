@@ -8,8 +8,6 @@ Another program's checkpoint moves the marker into `state.db`. The node notices 
 and runs a checkpoint of its own before it acknowledges the next write.
 """
 
-from __future__ import annotations
-
 import os
 import sqlite3
 from contextlib import suppress

@@ -5,8 +5,6 @@ that of its 64 bits, and text and bytes have their XXH32. Unlike a hash of the e
 column by column, in loops that run in C, and columns that many rows share are added once.
 """
 
-from __future__ import annotations
-
 from array import array
 from collections.abc import Iterable, Mapping, Sequence
 from itertools import repeat, starmap

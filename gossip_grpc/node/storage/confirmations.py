@@ -4,8 +4,6 @@ Without the row, a node that restarts offline would report all its writes as unc
 node report too many.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Mapping

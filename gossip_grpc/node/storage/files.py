@@ -3,8 +3,6 @@
 Every problem raises a ConfigError that says how to fix it, and leaves the directory unchanged.
 """
 
-from __future__ import annotations
-
 import contextlib
 import errno
 import os

@@ -9,8 +9,6 @@ commit ended. One or two callers are never delayed. With more callers, the group
 arrive during a commit. The wait also ends as soon as writers stop arriving, as at the end of a burst.
 """
 
-from __future__ import annotations
-
 import math
 from collections import deque
 

@@ -12,8 +12,6 @@ Each of its commits also writes the row `clock_reserve` of `meta`, which this re
 checksum. Without that row a database is *sealed*: a missing checksum is then damage, like a wrong one.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing

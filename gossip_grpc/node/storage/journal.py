@@ -8,8 +8,6 @@ Each of them is stored with a checksum as a last, unknown field. A further colum
 without checksums after a rollback. The other columns are also in an index, with which SQLite compares them.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import sqlite3

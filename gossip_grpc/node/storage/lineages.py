@@ -4,8 +4,6 @@ Release 0.12.0 knows nothing of the column: it keeps the text of a row, and omit
 verifies a row's checksum over the columns that it knows, so the text has a checksum of its own.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from functools import lru_cache
 

@@ -4,8 +4,6 @@ Such bytes are in free pages, and in the superseded records that a store retains
 leaves copies of rows behind when it moves them, so a backup must never hold such a value, even for a moment.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

@@ -8,8 +8,6 @@ The last commit has no successor. Its proof is in the log's index (https://sqlit
 counts the frames only after it has synced them. After a power failure, that count may be too low, but never too high.
 """
 
-from __future__ import annotations
-
 import struct
 from collections.abc import Iterator
 from itertools import islice

@@ -1,7 +1,5 @@
 """Tells whether a node's database has been separated from its write-ahead log. checkpoints.py explains the marker."""
 
-from __future__ import annotations
-
 import sqlite3
 from pathlib import Path
 

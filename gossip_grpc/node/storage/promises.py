@@ -10,8 +10,6 @@
 The first two also have the running time of their commit. A row with another time than the head's is outdated.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from base64 import b64decode, b64encode

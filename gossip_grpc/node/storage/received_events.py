@@ -1,7 +1,5 @@
 """Keeps which events the node has received (core/crdt/received_events.py), in an optional row of the table `meta`."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Mapping

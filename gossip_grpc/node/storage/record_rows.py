@@ -4,8 +4,6 @@ Python spends more time on binding or fetching a value than SQLite on storing it
 thread also waits for the GIL after each statement. So a statement carries many rows, and only the columns in use.
 """
 
-from __future__ import annotations
-
 import sqlite3
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

@@ -4,8 +4,6 @@ The database appears atomically. Until then the directory has a marker file, whi
 marker without a database means that a restore was interrupted: a node does not start there, and a restore starts over.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 from collections.abc import Iterator

@@ -1,7 +1,5 @@
 """The marker that `leave --wait` leaves in a data directory, so that a supervisor cannot bring a retired node back."""
 
-from __future__ import annotations
-
 import os
 from pathlib import Path
 

@@ -5,8 +5,6 @@ deletes one row and inserts another. Generations, sequences and sums go up to 2^
 2^63 - 1. Larger values are stored as the negative number with the same 64 bits.
 """
 
-from __future__ import annotations
-
 import json
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence

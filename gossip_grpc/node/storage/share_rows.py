@@ -5,8 +5,6 @@ so deleting them would rewrite most of the table in every commit. Replaced rows 
 together. Those that a crash leaves behind are dropped at the next start (core/replica/disk_import.py).
 """
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Iterable, Sequence

@@ -1,7 +1,5 @@
 """Keeps the cluster's voters in an optional row of the table `meta`."""
 
-from __future__ import annotations
-
 import json
 import sqlite3
 

@@ -20,8 +20,6 @@ The exception is a disk that fails or stalls. *Urgent* writes, about the node's 
 then sent unsaved (peers/urgent.py). They also stay within the reserved range.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import math

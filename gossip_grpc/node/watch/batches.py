@@ -3,8 +3,6 @@
 A lone change is sent immediately. If many clients watch the same prefix, each then pauses (`fan_out_pause`).
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterable, Iterator
 from typing import Any

@@ -12,8 +12,6 @@ A node that is still syncing sends no data, because an incomplete snapshot would
 carry the node's sync state, and follow all changes that were logged when the node entered that state.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator

@@ -5,8 +5,6 @@ and reuses a message only if that message was built from the same records. Recor
 stale, needs no invalidation, and has no key that the caller's own prefix did not select.
 """
 
-from __future__ import annotations
-
 from collections import OrderedDict
 from collections.abc import Hashable
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ A watcher's token is that of its last change, so on a quiet prefix it is older t
 valid as long as the log has dropped no later change *of its feed*.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Iterator
 from typing import NamedTuple

@@ -4,8 +4,6 @@ A prefix is recorded only while it has watchers, and for `LOG_LINGER_SECONDS` af
 can thus still resume, and a node without watchers pays nothing.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections.abc import AsyncGenerator, Iterator

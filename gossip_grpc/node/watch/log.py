@@ -1,7 +1,5 @@
 """The log of recent changes, which each watcher reads at its own position. It is bounded, however slowly they read."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any, NamedTuple, Protocol
 from weakref import WeakSet

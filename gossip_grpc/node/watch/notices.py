@@ -5,8 +5,6 @@ holds (core/crdt/event_gaps.py). Events of other topics expire too, so an idle s
 them. Otherwise every failover would report that events may be lost.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import NamedTuple
 

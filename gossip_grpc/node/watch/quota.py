@@ -1,7 +1,5 @@
 """Counts and limits the watchers of a node."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from contextlib import contextmanager
 from typing import Any

@@ -3,8 +3,6 @@
 Subscribers receive retained events only on request. Watchers of members receive all members, and then each change.
 """
 
-from __future__ import annotations
-
 import asyncio
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator, Mapping, Sequence

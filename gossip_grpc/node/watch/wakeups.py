@@ -1,7 +1,5 @@
 """Wakes many watchers without stalling the event loop, and paces repeated fan-outs."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Hashable

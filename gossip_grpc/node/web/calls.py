@@ -5,8 +5,6 @@ POST. Streams use envelopes: one byte of flags, a 4-byte length, and the message
 content types, their timeout header, and how they report the final status.
 """
 
-from __future__ import annotations
-
 import asyncio
 import base64
 import binascii

@@ -1,7 +1,5 @@
 """Compares this node's data with another member's for the web UI, by counting the writes that each lacks."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Sequence
 from typing import TYPE_CHECKING

@@ -7,8 +7,6 @@
 | anything | `connections` | the oldest one without such a request is closed |
 """
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossip_grpc.common.platforms.file_limit import current_file_limit

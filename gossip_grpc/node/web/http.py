@@ -3,8 +3,6 @@
 Clients may be hostile, so the number of connections, the sizes of headers and bodies, and all waits are limited.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -5,8 +5,6 @@ instances are counted, and get their own series only if they need attention (up 
 node monitors them (up to 3, plus suspects).
 """
 
-from __future__ import annotations
-
 import time
 from bisect import bisect_left
 from collections import Counter, defaultdict

@@ -3,8 +3,6 @@
 The files in `assets/` are served as they are. There is no build step, and nothing is loaded from other hosts.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from collections import deque

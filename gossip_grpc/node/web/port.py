@@ -4,8 +4,6 @@ The port opens before the node loads its disk, so that health probes work from t
 served only between `open` and `close`.
 """
 
-from __future__ import annotations
-
 import asyncio
 import re
 import socket

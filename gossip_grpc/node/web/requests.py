@@ -4,8 +4,6 @@ One pass checks each value and converts it for the message's constructor, becaus
 slow, and its errors suggest no fix.
 """
 
-from __future__ import annotations
-
 import json
 import re
 from base64 import b64decode

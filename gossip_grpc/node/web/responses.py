@@ -4,8 +4,6 @@
 large response. This module does so once for each field. It must not depend on HTTP.
 """
 
-from __future__ import annotations
-
 import json
 from base64 import b64encode
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Serves service instances as scrape targets for Prometheus HTTP service discovery."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import AsyncIterator, Iterator
 from typing import Any

@@ -4,8 +4,6 @@ Each message costs both nodes CPU time, so a fast link needs large chunks. But a
 arrived. On a thin or lossy link a large one runs into timeouts, and is lost whole when the connection breaks.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable, Iterable, Iterator
 

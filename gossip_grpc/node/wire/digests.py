@@ -4,8 +4,6 @@ A digest lists only the most recently changed origins, and has one hash for all 
 receiver's, the receiver requests a *whole* digest, which lists every origin.
 """
 
-from __future__ import annotations
-
 import math
 from collections.abc import Iterable, Iterator
 from functools import lru_cache

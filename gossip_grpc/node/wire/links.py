@@ -4,8 +4,6 @@ Both directions of a link use the same encoding. Concatenated protobuf messages 
 by joining their bytes.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Literal, NamedTuple
 

@@ -1,7 +1,5 @@
 """Encodes members for clients: their status as seen by this node, and the reasons for it."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Converts the requests and votes of conditional writes to and from protobuf."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.model.lamport import LamportClock
 from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Vote, VoteRequest
 from gossip_grpc.core.model.records import Kind

@@ -1,7 +1,5 @@
 """Converts the voter sets to and from protobuf."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 
 from gossip_grpc.core.model.voters import MAX_PROPOSALS, Voters, VoterSet

@@ -4,8 +4,6 @@ This module neither resolves names nor opens sockets. `parse` normalizes names t
 shortest form, so that equal addresses compare equal; otherwise `str` is its inverse.
 """
 
-from __future__ import annotations
-
 import re
 from ipaddress import AddressValueError, IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address, ip_network
 from typing import NamedTuple

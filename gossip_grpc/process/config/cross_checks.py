@@ -1,7 +1,5 @@
 """The rules for settings that depend on each other, such as a listener and its TLS. No check uses the network."""
 
-from __future__ import annotations
-
 import itertools
 import socket
 from collections.abc import Callable, Iterable, Mapping

@@ -1,7 +1,5 @@
 """Finds what looks like a setting and has no effect."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Collection, Iterator, Mapping
 from typing import Any
 

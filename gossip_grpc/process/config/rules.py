@@ -5,8 +5,6 @@ TOML or a keyword argument, and returns the value as `Config` stores it. For an 
 a clause that explains the problem, or with no message if `allowed` is explanation enough.
 """
 
-from __future__ import annotations
-
 import json
 import os
 import re

@@ -1,7 +1,5 @@
 """Runs a user's command without a shell, for health checks, templates, handlers and responders."""
 
-from __future__ import annotations
-
 import errno
 import subprocess
 import threading

@@ -1,7 +1,5 @@
 """The private directories that the workers of one host share, and locks on them."""
 
-from __future__ import annotations
-
 import hashlib
 import os
 import socket

@@ -5,8 +5,6 @@ child rejects everything that needs the thread, and never frees inherited object
 thread.
 """
 
-from __future__ import annotations
-
 import gc
 import logging
 import math

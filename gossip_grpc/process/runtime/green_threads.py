@@ -1,7 +1,5 @@
 """Keeps the client's waits from blocking an application whose threads are green, under gevent or eventlet."""
 
-from __future__ import annotations
-
 import _queue
 import queue
 import sys

@@ -4,8 +4,6 @@ A full pipe, a terminal stopped with Ctrl-S or a hung disk blocks only this thre
 or cannot be written are dropped and counted. Once writing works again, one line reports the size of the gap.
 """
 
-from __future__ import annotations
-
 import contextlib
 import os
 import threading

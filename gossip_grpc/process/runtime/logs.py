@@ -6,8 +6,6 @@ same path. gRPC's C core would write to stderr directly, so it is silenced unles
 blocks (see log_writer.py).
 """
 
-from __future__ import annotations
-
 import errno
 import json
 import logging

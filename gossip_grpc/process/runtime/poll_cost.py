@@ -4,8 +4,6 @@
 choice later, and may serve long after the last client was closed. So a thread checks for the life of the process.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 from _thread import allocate_lock, start_new_thread

@@ -14,8 +14,6 @@ socketserver and RQ end normally by `os._exit`, for which Python has no hook, so
 This module must not import gRPC. docs/processes.md lists all changes that the package makes to its process.
 """
 
-from __future__ import annotations
-
 import atexit
 import logging
 import operator

@@ -1,7 +1,5 @@
 """A timeout that many tasks share, because `asyncio.timeout` costs a tenth of a small call or of a stream's write."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

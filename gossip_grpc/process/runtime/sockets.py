@@ -1,7 +1,5 @@
 """Opens the listening sockets that gRPC does not manage (HTTP and DNS), with the same behaviour as gRPC's."""
 
-from __future__ import annotations
-
 import os
 import socket
 from weakref import WeakSet

@@ -1,7 +1,5 @@
 """Resolves SRV names (RFC 2782), which neither `getaddrinfo` nor gRPC can do. Every function here blocks."""
 
-from __future__ import annotations
-
 import os
 import time
 from contextlib import suppress

@@ -4,8 +4,6 @@ Every task that is not awaited belongs here, because it would otherwise fail sil
 exception only when the task is collected, and a periodic timer that has failed never fires again.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

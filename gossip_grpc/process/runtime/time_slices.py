@@ -4,8 +4,6 @@ Yielding once after each batch is not enough. A call takes several iterations of
 each of them. And a loop that accepts bulk writes would create work faster than one batch per iteration removes it.
 """
 
-from __future__ import annotations
-
 from asyncio import sleep
 from collections.abc import Callable
 from time import monotonic, thread_time

@@ -7,8 +7,6 @@ their own.
 Attribute names and the definition of an error follow the semantic conventions for RPC, version 1.45.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager

@@ -4,8 +4,6 @@ This module knows nothing about calls: the schema names the permission that each
 `server/access/rights.py` enforces it.
 """
 
-from __future__ import annotations
-
 import hashlib
 import re
 import secrets

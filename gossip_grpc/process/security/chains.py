@@ -5,8 +5,6 @@ such as those with an Ed25519 CA. So this module follows the signatures, and lea
 except for the name constraints on a caller's identity.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from contextlib import suppress

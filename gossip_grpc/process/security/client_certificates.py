@@ -1,7 +1,5 @@
 """Reads the names and the role of a certificate. Whether to accept it is up to the TLS library of the engine."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Sequence
 from typing import Any

@@ -4,8 +4,6 @@ Anyone with the secret can act as any node or client. A key file has one key per
 and all keys are trusted, so that keys can be rotated without a failed call.
 """
 
-from __future__ import annotations
-
 import base64
 import binascii
 import datetime

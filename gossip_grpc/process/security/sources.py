@@ -4,8 +4,6 @@
 reloads it when the files change. Secret files that other users can access are rejected.
 """
 
-from __future__ import annotations
-
 import datetime
 import hashlib
 import os

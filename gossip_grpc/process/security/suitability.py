@@ -1,7 +1,5 @@
 """Finds the flaws of a well-formed certificate that make handshakes fail, because gRPC loads it without an error."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from datetime import UTC, datetime

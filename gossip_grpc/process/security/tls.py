@@ -1,7 +1,5 @@
 """Builds gRPC's TLS credentials for listeners and channels, and checks the names in a caller's certificate."""
 
-from __future__ import annotations
-
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence

@@ -4,8 +4,6 @@ asyncio's own TLS fits neither. The HTTP port also serves plain HTTP, so it must
 TLS starts, and the engine runs its handshakes in a thread.
 """
 
-from __future__ import annotations
-
 import contextlib
 import hashlib
 import secrets

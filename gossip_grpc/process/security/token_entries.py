@@ -1,7 +1,5 @@
 """Lists and removes the tokens in the text of an access file, and leaves its comments and other entries as they are."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Collection
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """`python -m tests.common.platforms windows|macos [PYTEST ARGUMENTS]`: test_laptop.py, then those in portable.toml."""
 
-from __future__ import annotations
-
 import os
 import subprocess
 import sys

@@ -1,7 +1,5 @@
 """Runs programs from Linux on another system: Windows under Wine, or the imitation of macOS."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import sys

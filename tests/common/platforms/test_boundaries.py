@@ -3,8 +3,6 @@
 mypy for win32 and darwin finds the calls that a system lacks. This finds conditions, and calls that behave differently.
 """
 
-from __future__ import annotations
-
 import ast
 import importlib
 import re

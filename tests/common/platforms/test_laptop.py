@@ -1,7 +1,5 @@
 """What a developer does on Windows or macOS, with real processes, next to Linux nodes."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import secrets

@@ -1,7 +1,5 @@
 """common/platforms keeps the same promises on every system. `make test-windows test-macos` runs this there."""
 
-from __future__ import annotations
-
 import os
 import socket
 import subprocess

@@ -6,8 +6,6 @@ The output is a JSON object with one observation for each call. The script also 
 their public API, and imports nothing from the tests.
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """Runs the scripts of this folder on two versions of the package, and lists the differences between their results."""
 
-from __future__ import annotations
-
 import compileall
 import json
 import os

@@ -7,8 +7,6 @@ after a job has left it. The daemons listen on the six addresses. The script als
 their public API, and leaves out the calls that a release does not have.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import re

@@ -5,8 +5,6 @@ Where the form of records has changed since, the fingerprints are the current on
 `python -m tests.compatibility.stored` adds a recording of the checkout.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable
 from dataclasses import asdict
 from hashlib import sha256

@@ -1,7 +1,5 @@
 """Records the stored data of this checkout, for each release: `python -m tests.compatibility.stored`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import subprocess

@@ -1,7 +1,5 @@
 """Data stored by earlier versions opens completely, and the disk format does not change unnoticed."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 import lzma

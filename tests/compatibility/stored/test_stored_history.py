@@ -4,8 +4,6 @@
 `history/COMMIT.json` has what the client of that commit read from them.
 """
 
-from __future__ import annotations
-
 import json
 import time
 from pathlib import Path

@@ -1,7 +1,6 @@
 """The static part of the public API: Python names, commands, settings, exit codes, log events and chart values."""
 
-from __future__ import annotations
-
+import annotationlib
 import dataclasses
 import inspect
 import json
@@ -77,20 +76,29 @@ def _python() -> Iterator[str]:
             yield from _members(name, objects.get(name, thing), public)
 
 
+def _annotations(thing: Any) -> dict[str, str]:
+    """The annotations as the source spells them."""
+    return annotationlib.get_annotations(thing, format=annotationlib.Format.STRING)
+
+
+def _field_types(kind: type) -> dict[str, str]:
+    return {name: text for base in kind.__mro__[::-1] for name, text in _annotations(base).items()}
+
+
 def _members(owner: str, thing: Any, public: Mapping[str, Any]) -> Iterator[str]:
     """The attributes and methods of a class or an object, including those of its method groups."""
     kind = thing if inspect.isclass(thing) else type(thing)
-    types = {name: text for base in kind.__mro__[::-1] for name, text in inspect.get_annotations(base).items()}
+    types = _field_types(kind)
     foreign = {name for base in kind.__mro__ if not base.__module__.startswith("gossip_grpc") for name in dir(base)}
     for name in sorted({*dir(thing), *types} - foreign - INNER):
         if name.startswith("_"):
             continue
         if isinstance(member := inspect.getattr_static(thing, name, None), property):
-            yield f"python {owner}.{name}: {member.fget.__annotations__['return']}"
+            yield f"python {owner}.{name}: {_annotations(member.fget)['return']}"
         elif callable(value := getattr(thing, name, None)):
             yield _signature(f"{owner}.{name}", value)
         elif name in types:
-            yield f"python {owner}.{name}: {getattr(types[name], '__forward_arg__', types[name])}"
+            yield f"python {owner}.{name}: {types[name]}"
         elif hasattr(value, "stream"):
             yield from _members(f"{owner}.{name}", value, public)
         elif type(value).__name__ in public or not type(value).__module__.startswith("gossip_grpc"):
@@ -106,7 +114,7 @@ def _signature(name: str, function: Any) -> str:
             default = ...
         kind = one.KEYWORD_ONLY if dataclasses.is_dataclass(function) else one.kind
         parameters += [one.replace(annotation=one.empty, default=default, kind=kind)] if one.name != "self" else []
-    result = "" if inspect.isclass(function) else inspect.get_annotations(inspect.unwrap(function)).get("return", "")
+    result = "" if inspect.isclass(function) else _annotations(inspect.unwrap(function)).get("return", "")
     result = re.sub(r"^ClientCall\[(.*)\]$", r"\1", result)
     return f"python {name}{inspect.Signature(parameters)}{f' -> {result}' if result else ''}"
 
@@ -147,7 +155,7 @@ def _command(path: str, command: click.Command, above: click.Context | None) -> 
 
 
 def _settings() -> Iterator[str]:
-    types, values = {field.name: field.type for field in dataclasses.fields(Config)}, defaults()
+    types, values = _field_types(Config), defaults()
     for name, setting in SETTINGS.items():
         yield f"variable {PREFIX}{name.upper()}"
         words = setting.rule.words if isinstance(setting.rule, Choice) else ()

@@ -1,7 +1,5 @@
 """The part of the public API that needs a running cluster: JSON fields, exit codes, metrics, HTTP and DNS."""
 
-from __future__ import annotations
-
 import io
 import json
 import os

@@ -8,8 +8,6 @@ guarantees hold without exception. In the others, a late increment may bring bac
 schedule stops being calm if a wiped store accepts a retry of a request whose delete has already been purged.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass
 from types import SimpleNamespace

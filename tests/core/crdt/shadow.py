@@ -1,7 +1,5 @@
 """An in-memory stand-in for the disk: accumulates a store's changes, and checks that loading them restores it."""
 
-from __future__ import annotations
-
 import random
 from itertools import filterfalse
 from typing import Any

@@ -1,7 +1,5 @@
 """The change log: each reader gets every change once and in order, and nothing is retained without readers."""
 
-from __future__ import annotations
-
 from typing import Any
 from weakref import WeakSet
 

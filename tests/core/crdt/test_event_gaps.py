@@ -1,7 +1,5 @@
 """A store records a gap whenever it covers an event that it never delivered, and not for overwritten values."""
 
-from __future__ import annotations
-
 from random import Random
 
 import pytest

@@ -1,7 +1,5 @@
 """Events are accepted once, delivered in their origin's order, retained for a while, and then dropped permanently."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 from unittest.mock import Mock

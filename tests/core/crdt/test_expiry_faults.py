@@ -1,7 +1,5 @@
 """The random schedules of short-lived data find planted faults. If one is not found, a check is missing."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Any
 

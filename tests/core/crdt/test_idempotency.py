@@ -1,7 +1,5 @@
 """A retried counter addition counts once, at whichever nodes it is applied and in whatever order they sync."""
 
-from __future__ import annotations
-
 import itertools
 import random
 from collections import defaultdict

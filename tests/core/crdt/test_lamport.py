@@ -1,7 +1,5 @@
 """The Lamport clock orders writes and rejects implausibly high clocks."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """Leases: when a value with a TTL or a node is visible, and that no older value returns after it ends."""
 
-from __future__ import annotations
-
 import itertools
 import math
 

@@ -1,7 +1,5 @@
 """The elements of small and large sets are listed in order, page by page, even under concurrent writes."""
 
-from __future__ import annotations
-
 import random
 from itertools import islice
 

@@ -1,7 +1,5 @@
 """The store's shortcut for overwrites leaves the same state, and notifies watchers alike, as the general path."""
 
-from __future__ import annotations
-
 import random
 from typing import Any
 

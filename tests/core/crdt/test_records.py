@@ -1,7 +1,5 @@
 """Records: the ranking of each kind makes merges independent of order, and fingerprints distinguish records."""
 
-from __future__ import annotations
-
 import copy
 import itertools
 

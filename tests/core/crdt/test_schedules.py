@@ -3,8 +3,6 @@
 `pytest tests/core/crdt/test_schedules.py --seeds 1000..29999` runs other seeds. A failure prints its seed.
 """
 
-from __future__ import annotations
-
 import pytest
 
 from tests.core.crdt.expiry_world import ExpiryWorld

@@ -1,7 +1,5 @@
 """A sorted key set lists like a sorted list, even with writes between pages."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Iterator
 

@@ -1,7 +1,5 @@
 """Replaying a store's updates over its initial state yields its current state, and no update is spurious."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -5,8 +5,6 @@ are purged. Disks are reloaded, with or without a crash, restored from backups, 
 clock, which differs from the others by a few seconds.
 """
 
-from __future__ import annotations
-
 import random
 from collections import defaultdict
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """Monitor rings: every node derives the same monitors from the same members."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """One-way partitions and refused connections: detection, logging and accusations."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

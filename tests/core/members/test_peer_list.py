@@ -1,7 +1,5 @@
 """The peer list: incremental updates keep it sorted, and keep the zone's ring closed."""
 
-from __future__ import annotations
-
 from hypothesis import given
 from hypothesis import strategies as st
 

@@ -1,7 +1,5 @@
 """Peer selection: guarantees that hold for every random seed."""
 
-from __future__ import annotations
-
 import os
 import random
 import subprocess

@@ -1,7 +1,5 @@
 """The phi accrual detector: only direct evidence counts, and outages do not distort the sampling window."""
 
-from __future__ import annotations
-
 import math
 import statistics
 

@@ -1,7 +1,5 @@
 """Rings: every node computes the same order, and each ring has a different one."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.members.rings import ring_key, ring_position
 
 NAMES = [f"n{i}" for i in range(20)]

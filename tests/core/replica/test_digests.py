@@ -1,7 +1,5 @@
 """Digests, their comparison, and the split of superseded records into layers."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

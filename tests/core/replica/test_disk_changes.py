@@ -1,7 +1,5 @@
 """The changes that a store reports to its disk always add up to the store. Crash recovery depends on that."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """Receiving a delta: each chunk is validated as a whole, and the sender's coverage is adopted only at the end."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.core.model.lamport import MAX_CLOCK

@@ -1,7 +1,5 @@
 """The invariant checker immediately names the record that corrupts a store, and never flags a healthy store."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

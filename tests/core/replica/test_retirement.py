@@ -1,7 +1,5 @@
 """Retired origins leave the version vector, and their dots stay covered."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.core.model.archive import ARCHIVE_PREFIX, decode_batch, encode_batch

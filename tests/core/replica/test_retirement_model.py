@@ -4,8 +4,6 @@ A past member has written the values 1 and 2. Of three replicas, one has seen bo
 any order, replicas delete and purge values, sync, receive delayed rumors, and retire the member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from itertools import permutations
 from typing import NamedTuple

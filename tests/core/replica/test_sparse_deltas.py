@@ -1,7 +1,5 @@
 """A delta skips the sequences of overwritten records, so its receiver has many gaps until the delta ends."""
 
-from __future__ import annotations
-
 from types import SimpleNamespace
 from unittest.mock import patch
 

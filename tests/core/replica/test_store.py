@@ -1,7 +1,5 @@
 """The store: reads, merges, deletions, purges, and the contents of deltas."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

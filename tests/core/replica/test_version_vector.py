@@ -1,7 +1,5 @@
 """Coverage behaves like the plain set of dots that it represents, whatever its internal ranges."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 from unittest.mock import Mock
 

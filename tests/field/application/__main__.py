@@ -1,7 +1,5 @@
 """Usage: python -m tests.field.application SETTINGS_AS_JSON. Each line on stdin is a command, which gets a `done`."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

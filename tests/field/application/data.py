@@ -1,7 +1,5 @@
 """The application's data: values, counters, batches, and documents that an event announces."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

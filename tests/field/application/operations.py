@@ -1,7 +1,5 @@
 """What operators and their tools do: queries, pings, readiness probes, and a job that embeds a node."""
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 from contextlib import AsyncExitStack

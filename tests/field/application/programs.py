@@ -1,7 +1,5 @@
 """The application's child processes: `gossip-grpc template`, and the Go program."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sys

@@ -1,7 +1,5 @@
 """The settings of one machine, and the recording of its samples as lines of JSON on stdout."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import random

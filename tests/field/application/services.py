@@ -8,8 +8,6 @@
 | `mailer` | the Go program of each machine |
 """
 
-from __future__ import annotations
-
 import asyncio
 import itertools
 import json

@@ -1,7 +1,5 @@
 """`gossip-grpc simulate cluster`, and the scenarios that come with the package."""
 
-from __future__ import annotations
-
 import io
 import json
 import re

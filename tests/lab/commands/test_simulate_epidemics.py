@@ -1,7 +1,5 @@
 """`gossip-grpc simulate rumor` and `spread`: tables, JSON, plots, and how they fail."""
 
-from __future__ import annotations
-
 import io
 import json
 import sys

@@ -1,7 +1,5 @@
 """`gossip-grpc demo`: its parser, its checks (which must detect bad data), its views, and runs with real processes."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import io

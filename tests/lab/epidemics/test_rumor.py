@@ -1,7 +1,5 @@
 """The epidemics of Demers et al.: their tables, their laws, and what the definitions say of two nodes."""
 
-from __future__ import annotations
-
 import math
 
 import numpy as np

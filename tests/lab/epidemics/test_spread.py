@@ -1,7 +1,5 @@
 """Rounds until everyone knows: the formulae, what can be counted by hand, graphs and selectors."""
 
-from __future__ import annotations
-
 import math
 from collections import Counter
 from itertools import pairwise, product

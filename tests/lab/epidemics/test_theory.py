@@ -1,7 +1,5 @@
 """The formulae, the pictures, and the pages that show what their commands make."""
 
-from __future__ import annotations
-
 import json
 import math
 import re

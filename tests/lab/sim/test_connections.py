@@ -1,7 +1,5 @@
 """Connections in the simulated network: they stay blackholed after a partition until a node reconnects."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.lab.sim.check import run

@@ -1,7 +1,5 @@
 """Failure detection in simulated clusters meets its documented figures, at sizes that run in seconds."""
 
-from __future__ import annotations
-
 import io
 import json
 from functools import cache

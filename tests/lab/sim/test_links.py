@@ -1,7 +1,5 @@
 """The simulated network, message by message: no engine, no time."""
 
-from __future__ import annotations
-
 import random
 from statistics import mean
 

@@ -1,7 +1,5 @@
 """The monitor's checks of joining nodes and of deleted values, and the cases that the protocol allows."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.lab.sim import faults

@@ -1,7 +1,5 @@
 """Links in the simulated network: they keep their order, stall while a path is cut, and end as in a real one."""
 
-from __future__ import annotations
-
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.lab.sim.trace import TraceEvent, TraceRecorder

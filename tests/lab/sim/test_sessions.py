@@ -1,7 +1,5 @@
 """Clients with sessions in the simulated world: they wait for missing writes, and their responses are checked."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.lab.sim import faults

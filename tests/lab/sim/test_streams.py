@@ -1,7 +1,5 @@
 """The updates of watchers and subscribers match the store, in random simulated clusters with every fault."""
 
-from __future__ import annotations
-
 import re
 from collections.abc import Hashable
 from functools import cache

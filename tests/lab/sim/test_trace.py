@@ -1,7 +1,5 @@
 """Traces: people can read what happened."""
 
-from __future__ import annotations
-
 import re
 from typing import Any
 

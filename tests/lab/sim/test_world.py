@@ -1,7 +1,5 @@
 """The simulated world: the effects of its network, clocks and processes on real engines."""
 
-from __future__ import annotations
-
 import subprocess
 import sys
 from random import Random

@@ -1,7 +1,5 @@
 """What a node does as a process among others: its log, its signals, its supervisor, its exit code."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

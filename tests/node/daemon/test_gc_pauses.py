@@ -1,7 +1,5 @@
 """The survivors of a slow full garbage collection are frozen, and those of a fast one are not."""
 
-from __future__ import annotations
-
 import gc
 from collections.abc import Iterator
 

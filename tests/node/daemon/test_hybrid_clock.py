@@ -1,7 +1,5 @@
 """The hybrid clock in real processes: with a wrong wall clock, and next to a node with a logical clock."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Service discovery: registration, lookup, and what happens to an instance whose client, check or node fails."""
 
-from __future__ import annotations
-
 import asyncio
 import fcntl
 import json

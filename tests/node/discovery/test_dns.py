@@ -1,7 +1,5 @@
 """The DNS port: queries for services and members as resolvers send them, and malicious messages."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

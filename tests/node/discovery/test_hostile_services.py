@@ -1,7 +1,5 @@
 """Malicious registrations and member writes cannot harm DNS, Prometheus discovery, templates or the web UI."""
 
-from __future__ import annotations
-
 import json
 import re
 import shlex

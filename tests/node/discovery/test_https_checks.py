@@ -1,7 +1,5 @@
 """HTTPS checks cannot monopolize a node's event loop."""
 
-from __future__ import annotations
-
 import socket
 import ssl
 

@@ -1,7 +1,5 @@
 """No consumer takes an instance that does not fit into one response as absent."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

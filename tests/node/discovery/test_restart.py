@@ -1,7 +1,5 @@
 """The instances on a node's disk are unverified after a restart or a restore."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Real nodes that restart, or that share an id: which one survives, and what they report meanwhile."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from pathlib import Path

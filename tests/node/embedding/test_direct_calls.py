@@ -1,7 +1,5 @@
 """An embedded node's direct calls return what a remote client gets, and other threads read consistent data."""
 
-from __future__ import annotations
-
 import asyncio
 import threading
 import time

@@ -1,7 +1,5 @@
 """Real node processes on loopback: they form clusters, agree, survive kills, refuse strangers and leave in order."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import subprocess

@@ -1,7 +1,5 @@
 """Short-lived data on real nodes: wrong clocks, disks and backups."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

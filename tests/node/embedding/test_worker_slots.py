@@ -1,7 +1,5 @@
 """Workers in slots continue as their predecessors."""
 
-from __future__ import annotations
-
 from pathlib import Path
 
 import pytest

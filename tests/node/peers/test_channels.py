@@ -1,7 +1,5 @@
 """Channels to peers whose connections die silently or are merely slow, tested through a relay that can drop traffic."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import gc

@@ -1,7 +1,5 @@
 """The driver: whatever a peer responds, each call ends with an outcome and the node keeps running."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from pathlib import Path

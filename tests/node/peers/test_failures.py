@@ -1,7 +1,5 @@
 """Failed calls are classified at the transport, and only a node's own cluster can keep it from starting."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

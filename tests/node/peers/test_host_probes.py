@@ -1,7 +1,5 @@
 """Host probes against sockets on loopback."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """The advertised address on real interfaces and routes. Each layout is built in a new network namespace."""
 
-from __future__ import annotations
-
 import asyncio
 import ctypes
 import subprocess

@@ -3,8 +3,6 @@
 A bulk merge gives the same result as merging the records one by one.
 """
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -1,7 +1,5 @@
 """The rules for opening and closing links, tested on two nodes without a network."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

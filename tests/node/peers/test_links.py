@@ -1,7 +1,5 @@
 """Links between two nodes over real gRPC, with fake engines that only record their inputs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import time

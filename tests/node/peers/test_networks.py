@@ -4,8 +4,6 @@ Each test waits for what it is about, for as long as `WAIT_TIMEOUT`; how long it
 asserted, for a busy machine is no bug.
 """
 
-from __future__ import annotations
-
 import asyncio
 import os
 import subprocess

@@ -1,7 +1,5 @@
 """Both sides of the peer RPCs at the byte level, without a network."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

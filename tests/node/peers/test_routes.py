@@ -1,7 +1,5 @@
 """The address that a node advertises by default. Routes are faked here; test_networks.py uses real ones."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

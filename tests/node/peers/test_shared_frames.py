@@ -1,7 +1,5 @@
 """Writes of one key or counter travel in one frame, and watchers at the other node see each of them."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 
 from tests.support.nodes import agree, cluster, take

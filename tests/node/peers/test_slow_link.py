@@ -1,7 +1,5 @@
 """A fetch survives a link on which data queues for longer than a ping may take."""
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import closing, suppress
 

@@ -1,7 +1,5 @@
 """Both Pull and Push size their chunks by the time that the earlier ones took."""
 
-from __future__ import annotations
-
 import random
 
 import pytest

@@ -3,8 +3,6 @@
 The later versions are fictional.
 """
 
-from __future__ import annotations
-
 import asyncio
 from contextlib import AsyncExitStack
 from typing import Any

@@ -1,7 +1,5 @@
 """Queries between nodes in this process."""
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import threading

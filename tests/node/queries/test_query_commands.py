@@ -1,7 +1,5 @@
 """`query`, `members handle` and `event handle` as real processes, with paused, partitioned and old members."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import signal

@@ -7,8 +7,6 @@ Memory must not grow: the node is replaced every `LIFE` messages, and memory use
 Addresses in mutated messages are never dialed: all peer connections go to a closed port.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Several gRPC servers on the client port behave like one."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import ssl

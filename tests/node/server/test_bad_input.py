@@ -3,8 +3,6 @@
 The error names the invalid field, and the node keeps serving.
 """
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator
 from dataclasses import dataclass
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Listings by level, of keys only and in reverse, compared with a plain sorted list."""
 
-from __future__ import annotations
-
 import itertools
 import random
 

@@ -1,7 +1,5 @@
 """Bulk writes: batches are atomic and ordered, and the caller always learns how many entries were written."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterator
 from typing import Any, cast

@@ -1,7 +1,5 @@
 """Subscribers receive a RESET that says whether events may be lost, and a failover repeats no event."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Mapping
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Events with real servers: published at any node, each reaches each subscriber of all nodes once, in order."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, AsyncIterator, Sequence
 from contextlib import AsyncExitStack, aclosing

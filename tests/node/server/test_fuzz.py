@@ -1,7 +1,5 @@
 """A short run of the fuzzer that `make fuzz` runs at length."""
 
-from __future__ import annotations
-
 from itertools import cycle
 from typing import Any
 

@@ -1,7 +1,5 @@
 """Each limit of a node: behaviour at and just above the limit, reported usage, and serving while full."""
 
-from __future__ import annotations
-
 import asyncio
 import gc
 from collections.abc import AsyncIterator, Awaitable, Callable

@@ -3,8 +3,6 @@
 Covers per-service health, reflection, keepalive pings, dead clients, and the maximum connection age.
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from collections.abc import AsyncIterator

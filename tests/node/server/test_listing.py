@@ -1,7 +1,5 @@
 """Paginated listings under concurrent writes: an entry that exists throughout is listed exactly once."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 

@@ -1,7 +1,5 @@
 """The member API: filters, each member's status, and the explanation of that status."""
 
-from __future__ import annotations
-
 import random
 import time
 from collections.abc import AsyncIterator

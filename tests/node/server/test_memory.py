@@ -1,7 +1,5 @@
 """`status` accounts for the memory that a node allocates, and caches do not keep what is gone."""
 
-from __future__ import annotations
-
 import gc
 import random
 import sys

@@ -1,7 +1,5 @@
 """The method table dispatches every call, whatever its transport."""
 
-from __future__ import annotations
-
 import contextlib
 from collections.abc import AsyncIterator
 from typing import Any

@@ -1,7 +1,5 @@
 """A listing continues only at a node that knows what the node of its first page knew."""
 
-from __future__ import annotations
-
 import asyncio
 from dataclasses import replace
 from functools import partial

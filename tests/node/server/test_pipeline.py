@@ -1,7 +1,5 @@
 """How a node serves pipelined calls."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncIterator

@@ -1,7 +1,5 @@
 """The problems that a node reports about itself."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Mapping
 from types import MappingProxyType, SimpleNamespace

@@ -1,7 +1,5 @@
 """`request_id` at real nodes: a request that is retried at any node is counted or published only once."""
 
-from __future__ import annotations
-
 from contextlib import aclosing
 from pathlib import Path
 from typing import Any

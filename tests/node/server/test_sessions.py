@@ -1,7 +1,5 @@
 """Sessions with real servers: given a token, any node reflects the session's writes or reports which it lacks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager

@@ -1,7 +1,5 @@
 """Streams, status, health, metrics, DNS, Prometheus discovery and templates all report a node's sync state."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import socket

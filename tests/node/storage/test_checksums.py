@@ -1,7 +1,5 @@
 """A flipped bit in a database, its log, a backup or a journal is either reported, or changes nothing that is read."""
 
-from __future__ import annotations
-
 import random
 import shutil
 import sqlite3

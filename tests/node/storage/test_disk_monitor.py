@@ -1,7 +1,5 @@
 """A node that cannot store writes says so, and a node whose disk is only slow still serves patient clients."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import sqlite3

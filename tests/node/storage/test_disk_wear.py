@@ -1,7 +1,5 @@
 """When changes are committed, and the page size that keeps a commit small."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

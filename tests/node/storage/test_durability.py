@@ -1,7 +1,5 @@
 """Real nodes with disks, restored from backups or all stopped together. tests/field/ kills them under load."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager

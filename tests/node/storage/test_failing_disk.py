@@ -1,7 +1,5 @@
 """Urgent records reach the peers while a node's disk fails or stalls; the clients' unsaved writes do not."""
 
-from __future__ import annotations
-
 import asyncio
 import sqlite3
 import threading

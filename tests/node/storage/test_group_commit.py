@@ -1,7 +1,5 @@
 """A commit waits briefly for concurrent writers, and never for a lone one."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 from pathlib import Path

@@ -1,7 +1,5 @@
 """The history journal stays within its bounds, and reports whatever it has lost."""
 
-from __future__ import annotations
-
 import sqlite3
 import threading
 import time

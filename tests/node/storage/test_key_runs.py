@@ -1,7 +1,5 @@
 """New keys that are merged in bulk reach the disk as runs, and a node that is killed during its join catches up."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

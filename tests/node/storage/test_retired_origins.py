@@ -1,7 +1,5 @@
 """Real nodes free their past members, in memory and on disk."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import sqlite3

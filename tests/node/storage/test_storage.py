@@ -1,7 +1,5 @@
 """Persistence: round trips, the durability that a ticket guarantees, and the directories that are rejected."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -1,7 +1,5 @@
 """Nodes and commands change only files that they created, and follow symbolic links as SQLite does."""
 
-from __future__ import annotations
-
 import asyncio
 import os
 import shutil

@@ -1,7 +1,5 @@
 """Listings and snapshots share their encoded keys: never stale, only within a caller's rights, and bounded in bytes."""
 
-from __future__ import annotations
-
 import asyncio
 import pickle
 from contextlib import aclosing

@@ -1,7 +1,5 @@
 """Watching registers, counters and sets: snapshots, changes, resume tokens, log retention and slow watchers."""
 
-from __future__ import annotations
-
 import asyncio
 import random
 import time

@@ -1,7 +1,5 @@
 """Watching members: snapshot, events, resumption, and watchers that are too slow or too many."""
 
-from __future__ import annotations
-
 import asyncio
 import signal
 from collections.abc import AsyncIterator

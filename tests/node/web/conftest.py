@@ -1,7 +1,5 @@
 """The browser for the tests of the web UI."""
 
-from __future__ import annotations
-
 import os
 import shutil
 from collections.abc import AsyncIterator

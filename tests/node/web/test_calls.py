@@ -1,7 +1,5 @@
 """The client services over HTTP: what curl gets, what official clients get, and what strangers do not get."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import re

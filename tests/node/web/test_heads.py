@@ -1,7 +1,5 @@
 """Heads of HTTP requests: a good one arrives as it was sent, and whatever else comes is refused and harms nobody."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 

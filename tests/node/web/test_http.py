@@ -1,7 +1,5 @@
 """The HTTP port: health, metrics, and what it does with clients that misbehave."""
 
-from __future__ import annotations
-
 import asyncio
 import http.client
 import json

@@ -1,7 +1,5 @@
 """An invalid JSON request is rejected quickly, with the name of the field and the expected form."""
 
-from __future__ import annotations
-
 import json
 import tracemalloc
 

@@ -1,7 +1,5 @@
 """The page in a real browser: what happens in the cluster is seen there, without a reload."""
 
-from __future__ import annotations
-
 import json
 import re
 import sys

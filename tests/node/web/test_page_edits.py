@@ -1,7 +1,5 @@
 """The dialogs of the web UI lose no data: they ask before a delete, keep a TTL, and warn of another client's write."""
 
-from __future__ import annotations
-
 import re
 import time
 

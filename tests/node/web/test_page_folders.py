@@ -1,7 +1,5 @@
 """The web UI shows keys in folders, finds a word in their names, and edits JSON without changing it."""
 
-from __future__ import annotations
-
 import json
 
 import pytest

@@ -1,7 +1,5 @@
 """The web UI shows the history of a key, the changes and the displaced writes, and restores a value."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc import Node

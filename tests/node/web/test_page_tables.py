@@ -1,7 +1,5 @@
 """The tables of the web UI with much data: totals, searches in the URL, and the rows that need attention first."""
 
-from __future__ import annotations
-
 import re
 from urllib.parse import urlencode
 

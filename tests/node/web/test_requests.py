@@ -1,7 +1,5 @@
 """Requests in JSON: each message can be written so, and whatever else comes is refused and breaks nothing."""
 
-from __future__ import annotations
-
 import contextlib
 import json
 from typing import Any

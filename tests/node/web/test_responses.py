@@ -1,7 +1,5 @@
 """Responses in JSON are those of protobuf's own formatter."""
 
-from __future__ import annotations
-
 import json
 from math import inf, nan
 

@@ -1,7 +1,5 @@
 """The HTTP port with TLS: tokens are encrypted, and probes and Prometheus need no change."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

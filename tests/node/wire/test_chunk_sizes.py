@@ -1,7 +1,5 @@
 """Chunks are large on fast links and small on thin ones, whatever the buffers in between accept."""
 
-from __future__ import annotations
-
 import pytest
 
 from gossip_grpc.core.model.records import Kind

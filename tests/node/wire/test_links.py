@@ -1,7 +1,5 @@
 """Link frames survive a round trip, batched or not, and malformed frames are rejected with their field path."""
 
-from __future__ import annotations
-
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st

@@ -1,7 +1,5 @@
 """The codec: messages survive a round trip in chunks of any size, and invalid ones are rejected with a field path."""
 
-from __future__ import annotations
-
 import math
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """`config check` and the start warn of settings and permissions that have no effect."""
 
-from __future__ import annotations
-
 import logging
 from pathlib import Path
 

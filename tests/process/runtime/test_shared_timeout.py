@@ -1,7 +1,5 @@
 """One timer limits the time of many tasks, and each learns whether its own time has run out."""
 
-from __future__ import annotations
-
 import asyncio
 
 import pytest

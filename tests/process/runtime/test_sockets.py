@@ -1,7 +1,5 @@
 """The sockets of the HTTP and DNS ports: [::] stands for all addresses, whatever the kernel has."""
 
-from __future__ import annotations
-
 import socket
 
 import pytest

@@ -1,7 +1,5 @@
 """SRV names as seeds and client addresses, with dnsmasq as the DNS server."""
 
-from __future__ import annotations
-
 import asyncio
 import shutil
 import socket

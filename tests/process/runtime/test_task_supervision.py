@@ -1,7 +1,5 @@
 """All lasting work of a node goes on after any error. These tests find the work by themselves."""
 
-from __future__ import annotations
-
 import ast
 import asyncio
 import signal

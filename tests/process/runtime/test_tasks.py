@@ -1,7 +1,5 @@
 """Lasting work of a node: it begins again after any error, and the error is told."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from types import SimpleNamespace

@@ -1,7 +1,5 @@
 """Traces: one follows a write from its client to every node that takes it."""
 
-from __future__ import annotations
-
 import asyncio
 import socket
 import sys

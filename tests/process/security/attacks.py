@@ -6,8 +6,6 @@ client writes and reads at every node. Afterwards all nodes must run, agree, and
 have grown by more than `GROWTH`, and no honest call may have failed.
 """
 
-from __future__ import annotations
-
 import argparse
 import asyncio
 import contextlib

@@ -1,7 +1,5 @@
 """Who may do what: tokens, certificates, and the rights that each method needs."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import os

@@ -1,7 +1,5 @@
 """A token sees its own part: listings and watches are narrowed to all of its prefixes."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator
 from functools import partial

@@ -1,7 +1,5 @@
 """Who gets in: cluster keys, certificates of one's own, and what is on the wire."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import datetime

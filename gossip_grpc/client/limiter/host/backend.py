@@ -1,7 +1,5 @@
 """The backend that decides on hits with the table of this host."""
 
-from __future__ import annotations
-
 import socket
 import time
 from _thread import RLock

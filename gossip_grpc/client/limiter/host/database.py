@@ -4,8 +4,6 @@ A damaged database is never repaired. Its successor has the next number in its n
 together agree on one replacement, and no open file has to be deleted first.
 """
 
-from __future__ import annotations
-
 import os
 import re
 import sqlite3

@@ -7,8 +7,6 @@ that, which is named after the cluster, and on which every worker holds a shared
 The new host does not take the node's ID, because the directory may be a copy that other clones of an image have too.
 """
 
-from __future__ import annotations
-
 import hashlib
 import time
 from contextlib import ExitStack, suppress

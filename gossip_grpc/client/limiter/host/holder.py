@@ -3,8 +3,6 @@
 Each worker has a thread that waits for that lock. All workers learn the node's state from its report in the table.
 """
 
-from __future__ import annotations
-
 import logging
 import os
 import random

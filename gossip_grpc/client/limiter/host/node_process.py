@@ -10,8 +10,6 @@ The holder deletes the expired windows, whenever the child asks for that. Only t
 hits were counted, if a test has frozen it. Each deletion is one statement, so it never waits for the GIL with the lock.
 """
 
-from __future__ import annotations
-
 import json
 import logging
 import os

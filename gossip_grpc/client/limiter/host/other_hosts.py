@@ -1,7 +1,5 @@
 """Finds out within milliseconds whether another host's node is reachable. Starting a node takes about a second."""
 
-from __future__ import annotations
-
 import socket
 import threading
 import time

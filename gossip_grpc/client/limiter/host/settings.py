@@ -1,7 +1,5 @@
 """Turns seeds and options into the configuration of a host's node."""
 
-from __future__ import annotations
-
 import dataclasses
 import os
 from typing import Any

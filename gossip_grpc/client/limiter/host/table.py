@@ -1,7 +1,5 @@
 """The schema of a host's table, and its queries. Each takes a connection, and runs inside `SharedDatabase.run`."""
 
-from __future__ import annotations
-
 import sqlite3
 import time
 from collections.abc import Callable, Iterable, Iterator

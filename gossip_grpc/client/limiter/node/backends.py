@@ -1,7 +1,5 @@
 """The backends for a daemon and for an embedded node. They differ only in how a hit can avoid a call."""
 
-from __future__ import annotations
-
 import os
 import time
 from collections.abc import Callable, Iterable

@@ -1,7 +1,5 @@
 """The calls that a backend makes to its node. client/limiter.py implements them, for daemons and embedded nodes."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from typing import Protocol
 

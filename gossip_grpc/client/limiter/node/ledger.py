@@ -1,7 +1,5 @@
 """A limiter's local counts: its unreported hits, its allowances, and what it knows of each key. No IO and no locks."""
 
-from __future__ import annotations
-
 from itertools import chain, islice, repeat
 from math import inf
 from uuid import uuid4

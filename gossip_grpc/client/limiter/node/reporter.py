@@ -1,7 +1,5 @@
 """The thread that sends a limiter's reports. It runs only while the limiter is busy or has unreported hits."""
 
-from __future__ import annotations
-
 import threading
 import time
 from contextlib import suppress

@@ -1,7 +1,5 @@
 """Runs the attempts of an asyncio call, and presents them as one gRPC call."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import sys

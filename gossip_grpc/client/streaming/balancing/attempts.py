@@ -1,7 +1,5 @@
 """Decides when and where a call is sent, and whether it starts over. It never waits, so all call forms share it."""
 
-from __future__ import annotations
-
 import math
 import time
 from collections.abc import Iterable

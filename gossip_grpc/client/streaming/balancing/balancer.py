@@ -7,8 +7,6 @@ only a call that would otherwise wait may use the connection, and only until tha
 The subchannel of a removed instance is dropped and not closed, which lets its calls finish.
 """
 
-from __future__ import annotations
-
 import math
 import random
 import threading

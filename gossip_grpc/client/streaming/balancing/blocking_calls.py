@@ -1,7 +1,5 @@
 """Runs the attempts of a blocking call, a future or a response stream, and presents them as one gRPC call."""
 
-from __future__ import annotations
-
 import sys
 import threading
 from collections.abc import Callable, Iterator

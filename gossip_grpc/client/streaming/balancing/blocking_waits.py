@@ -5,8 +5,6 @@ watches each subchannel. One more thread resumes all futures and streams, whose 
 calls find a connected instance has none of these threads.
 """
 
-from __future__ import annotations
-
 import math
 import threading
 import time

@@ -4,8 +4,6 @@ Each request is serialized when the application hands it over, because the appli
 Attempts still pass the object to gRPC, for the interceptors of tracing libraries, with a serializer that has the bytes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import threading
 from collections import deque

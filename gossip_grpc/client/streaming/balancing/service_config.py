@@ -1,7 +1,5 @@
 """Reads the parts of a gRPC service config that decide how a call gets its instance. gRPC applies the rest."""
 
-from __future__ import annotations
-
 import json
 import math
 from collections import defaultdict

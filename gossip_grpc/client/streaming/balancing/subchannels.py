@@ -1,7 +1,5 @@
 """The gRPC channel to one instance, and its connectivity."""
 
-from __future__ import annotations
-
 import threading
 import time
 from typing import Any

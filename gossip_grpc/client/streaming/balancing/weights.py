@@ -1,7 +1,5 @@
 """Divides the turns of a balancer among subchannels by their weights."""
 
-from __future__ import annotations
-
 import math
 from bisect import bisect_right
 from collections.abc import Mapping

@@ -4,8 +4,6 @@ grpc.aio replaces that status, which tells whether the call was sent, with INTER
 prevents that, so this module wraps gRPC's private channel and call objects.
 """
 
-from __future__ import annotations
-
 from typing import Any
 
 

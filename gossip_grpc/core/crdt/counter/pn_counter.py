@@ -32,8 +32,6 @@ deletion.py explains deleted counters and actors. share_tables.py holds and sums
 so a window has state here only once it has a reset or a void.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right, insort
 from collections.abc import Callable, Hashable, Iterator
 from contextlib import contextmanager

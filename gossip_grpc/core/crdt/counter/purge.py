@@ -11,8 +11,6 @@ by writing them again. The share of an earlier generation cannot grow either, bu
 unreachable member.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip_grpc.core.crdt.counter.deletion import DeletedCounters

@@ -1,7 +1,5 @@
 """Converts between batches of window shares and single records, which the disk format uses."""
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Iterator, Sequence
 
 from gossip_grpc.core.model.records import Kind, Origin, Record, ShareBatch, Window, WindowSums, make_actor, split_actor

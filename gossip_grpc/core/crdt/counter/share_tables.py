@@ -13,8 +13,6 @@ Like events, windows are in no fingerprint or repair, and dropping them raises n
 lives longer, so they never cause a full sync.
 """
 
-from __future__ import annotations
-
 from bisect import bisect_right
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from itertools import count

@@ -5,8 +5,6 @@ other records are ordinary ones, and each runs a timer from its arrival. They ar
 timers, but never before the shares, which would otherwise count again.
 """
 
-from __future__ import annotations
-
 from collections.abc import Hashable, Iterable, Iterator
 
 from gossip_grpc.core.crdt.counter.share_tables import ShareTables

@@ -40,8 +40,6 @@ monitor.py checks the invariants that span time. Violations named `invariants` c
 (core/replica/invariants.py), and name the first inconsistent record.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 
 from gossip_grpc.lab.sim.checkers.convergence import check_convergence, check_durability, check_freed, check_oblivion

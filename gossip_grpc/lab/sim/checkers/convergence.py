@@ -1,7 +1,5 @@
 """Final checks of the data: all nodes agree, nothing is lost, and garbage is collected."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 from typing import cast
 

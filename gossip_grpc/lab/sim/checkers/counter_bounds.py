@@ -1,7 +1,5 @@
 """The values that the client history allows for counters, windows and rate limits."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Container, Iterable, Iterator, Sequence
 

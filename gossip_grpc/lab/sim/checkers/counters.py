@@ -1,7 +1,5 @@
 """Checks of counters: sums, resets, deletion, folding and deduplication."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Collection, Container, Iterable, Iterator, Mapping
 from typing import Any

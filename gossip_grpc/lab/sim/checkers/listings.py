@@ -9,8 +9,6 @@ At a node that is in sync:
 Nothing orders concurrent calls, so a call counts only if its node had all earlier writes of the registries.
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from dataclasses import dataclass, field
 from math import inf

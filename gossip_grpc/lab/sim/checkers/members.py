@@ -1,7 +1,5 @@
 """Checks of the nodes' views of the membership."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gossip_grpc.core.members.membership import MemberState

@@ -1,7 +1,5 @@
 """The checkers' own ordering and description of records, independent of the core's."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip_grpc.core.model.records import (

@@ -1,7 +1,5 @@
 """Checks that hold at all times for records of every kind."""
 
-from __future__ import annotations
-
 from bisect import bisect_left
 from collections import defaultdict
 from collections.abc import Iterator

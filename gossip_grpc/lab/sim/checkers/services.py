@@ -1,7 +1,5 @@
 """Checks of the service registry, against what its clients have done."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth, quiet_seconds

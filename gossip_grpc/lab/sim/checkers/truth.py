@@ -1,7 +1,5 @@
 """The ground truth of the checkers: what clients wrote, and what each writer had seen."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterator, Set
 

@@ -1,7 +1,5 @@
 """Checks of registers and sets: deletion, expiry and conflict resolution."""
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable, Iterator, Set
 from typing import Any

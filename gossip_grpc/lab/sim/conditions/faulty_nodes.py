@@ -1,7 +1,5 @@
 """Episodes in which nodes and links fail. Their faults overlap, but a majority always keeps its data."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip_grpc.lab.sim.conditions.schedule_builder import KEYS, ScheduleBuilder

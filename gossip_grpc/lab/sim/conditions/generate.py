@@ -3,8 +3,6 @@
 A majority keeps its disks, or else every write has reached a survivor before the operator forgets the other voters.
 """
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 

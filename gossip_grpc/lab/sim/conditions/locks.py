@@ -9,8 +9,6 @@
 | `locks` | a member grants nothing to a call whose cancellation has reached it                               |
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, field
 from functools import partial

@@ -1,7 +1,5 @@
 """The actions with which an operator, or a scheduler such as Kubernetes, changes the voters of a site."""
 
-from __future__ import annotations
-
 from dataclasses import replace
 
 from gossip_grpc.errors import LocalError

@@ -3,8 +3,6 @@
 Calls cluster around the beginning and the end of each fault, because the windows that matter are short.
 """
 
-from __future__ import annotations
-
 import random
 
 from gossip_grpc.lab.sim.conditions.workload import EXPIRING_PREFIX

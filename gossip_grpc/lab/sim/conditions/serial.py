@@ -10,8 +10,6 @@ The checker knows which batches any node has ever shown, and replays them in the
 | `serial` | the nodes end with the result of the sequence, so no batch is applied in part          |
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, field
 from math import inf

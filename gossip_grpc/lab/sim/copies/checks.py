@@ -9,8 +9,6 @@
 | `last-copy`  | a node counts the writes that no other node has ever held, apart from retired ones                   |
 """
 
-from __future__ import annotations
-
 from collections import defaultdict
 from collections.abc import Iterable
 

@@ -3,8 +3,6 @@
 A query travels directly between two hosts, with the latency and loss of their link. Relays are not modelled.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Any

@@ -3,8 +3,6 @@
 Faults follow writes and retirements closely, because the windows that matter last only milliseconds.
 """
 
-from __future__ import annotations
-
 import random
 
 from gossip_grpc.lab.sim.copies.checks import RECOVERY_TIME

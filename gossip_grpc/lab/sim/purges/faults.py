@@ -1,7 +1,5 @@
 """Planted faults in the rules for early purges. ../faults.py explains planting."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.crdt.counter.purge import CounterPurge
 from gossip_grpc.core.model.records import Dot, Record
 from gossip_grpc.core.replica.store import Store

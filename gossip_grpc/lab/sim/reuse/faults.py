@@ -1,7 +1,5 @@
 """Planted faults in the rules that keep clusters apart, and bring their members back."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.core.node import addressing
 from gossip_grpc.core.node.addressing import Addressing

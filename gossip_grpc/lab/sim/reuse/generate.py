@@ -3,8 +3,6 @@
 The nodes have no configured seeds, so a node that restarts empty is found by its cluster or not at all.
 """
 
-from __future__ import annotations
-
 import random
 
 SETTLE_TIME = 30

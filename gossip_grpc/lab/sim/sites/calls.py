@@ -1,7 +1,5 @@
 """Carries calls over the TCP model. As in node/peers/channels.py, all calls to an address share one connection."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from functools import partial

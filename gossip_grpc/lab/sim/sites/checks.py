@@ -18,8 +18,6 @@ A check that another fault disturbs is skipped, and counted in `CheckCounts`. Th
 `majority` and `voters`.
 """
 
-from __future__ import annotations
-
 from collections import Counter, defaultdict
 from collections.abc import Iterator
 from dataclasses import dataclass, field

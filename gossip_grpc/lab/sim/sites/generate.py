@@ -1,7 +1,5 @@
 """Generates a random schedule with sites: a connected topology, and a few faults with calm periods between them."""
 
-from __future__ import annotations
-
 import random
 from collections.abc import Callable
 from itertools import combinations, pairwise

@@ -1,7 +1,5 @@
 """The timeouts and buffer sizes that a real node gives to gRPC, taken from the node's own constants."""
 
-from __future__ import annotations
-
 from typing import NamedTuple
 
 from gossip_grpc.core.model.timeouts import PeerTimeouts

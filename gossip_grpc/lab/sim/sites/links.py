@@ -1,7 +1,5 @@
 """Carries links and host probes over the TCP model, with the send queue of node/peers/streams.py."""
 
-from __future__ import annotations
-
 from collections import deque
 from dataclasses import dataclass, field
 from functools import partial

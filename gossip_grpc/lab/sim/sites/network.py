@@ -1,7 +1,5 @@
 """Sites and the paths between them: who can dial whom, and the bytes that have crossed."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterable
 from dataclasses import dataclass

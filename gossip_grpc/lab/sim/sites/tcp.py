@@ -5,8 +5,6 @@
 * The kernel acknowledges packets while its process is paused. Only the process answers handshakes and pings.
 """
 
-from __future__ import annotations
-
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass, field

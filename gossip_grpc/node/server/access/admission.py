@@ -5,8 +5,6 @@ large requests concurrently could therefore exhaust the node's memory. Instead, 
 permit, and HTTP/2 flow control holds its sender back. A call that will be rejected anyway is never read.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections import Counter, deque

@@ -4,8 +4,6 @@ Behind a proxy, calls come from the proxy's address. Most proxies can name the c
 others, the client sends its own view of its route to the node.
 """
 
-from __future__ import annotations
-
 from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Any
 from urllib.parse import unquote

@@ -1,7 +1,5 @@
 """Loads the node's peer and client certificates and its access file, and reloads them when they change."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, MutableMapping
 from contextlib import suppress

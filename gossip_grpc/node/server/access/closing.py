@@ -1,7 +1,5 @@
 """Closes the connections of grpc.aio, which has no method for that. This module does not depend on gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import unquote
 

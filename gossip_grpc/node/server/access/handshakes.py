@@ -1,7 +1,5 @@
 """Logs the TLS handshakes that fail at the client port or the HTTP port. grpcio does not reveal its own."""
 
-from __future__ import annotations
-
 import re
 
 from gossip_grpc.process.runtime.logs import LogRateLimiter, get_logger

@@ -1,7 +1,5 @@
 """Keeps a connection's streams from taking all of its HTTP/2 slots, because gRPC would silently queue further calls."""
 
-from __future__ import annotations
-
 from collections import Counter
 from collections.abc import Iterator
 from contextlib import contextmanager

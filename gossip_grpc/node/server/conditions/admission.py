@@ -1,7 +1,5 @@
 """Holds back the conditional writes that would miss their deadline, so that the others still succeed."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from collections.abc import Callable, Iterator

@@ -1,7 +1,5 @@
 """The sleeps of conditional calls. Nearly all end early by news, so those of one batch share a timer."""
 
-from __future__ import annotations
-
 import asyncio
 from math import ceil
 

@@ -3,8 +3,6 @@
 Their payloads are `Session` messages.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 import secrets

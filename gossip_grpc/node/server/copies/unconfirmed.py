@@ -1,7 +1,5 @@
 """Drives the count of unconfirmed writes: sends its queries, and keeps its evidence on disk."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.copies.unconfirmed import REFRESH_INTERVAL
 from gossip_grpc.core.sync.confirmations import Unconfirmed
 from gossip_grpc.gen.gossip.v1 import cluster_pb2

@@ -1,7 +1,5 @@
 """Drives the waits for copies and the retirements of one node, with a task for each of their queries."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Iterable, Iterator
 from contextlib import contextmanager, suppress

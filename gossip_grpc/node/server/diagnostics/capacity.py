@@ -1,7 +1,5 @@
 """Describes the problems of a node that is short of room, for `status`."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gossip_grpc.core.conditions.decider import join_names

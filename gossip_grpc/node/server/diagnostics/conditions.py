@@ -1,7 +1,5 @@
 """Says why a node rejects conditional writes, and which setting or command helps."""
 
-from __future__ import annotations
-
 from collections.abc import Iterator
 
 from gossip_grpc.core.conditions.decider import join_names

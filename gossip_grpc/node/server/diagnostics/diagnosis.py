@@ -1,7 +1,5 @@
 """Builds the text files of a bug report. They contain no client data and no secrets."""
 
-from __future__ import annotations
-
 import asyncio
 import dataclasses
 import io

@@ -9,8 +9,6 @@ leaves its load balancer, or rejects a write for slowness, only while a substitu
 behind the same address. Workers and the nodes of other sites are not, although they may well accept writes.
 """
 
-from __future__ import annotations
-
 import asyncio
 import random
 from collections.abc import Callable

@@ -1,7 +1,5 @@
 """The node's health, as reported on the HTTP port, to systemd and through gRPC health checks."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Iterable
 from typing import Any, NamedTuple

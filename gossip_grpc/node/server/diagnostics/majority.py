@@ -1,7 +1,5 @@
 """Explains a lost majority, in the same words for `status`, `health` and the log."""
 
-from __future__ import annotations
-
 import asyncio
 
 from gossip_grpc.core.engine import Engine

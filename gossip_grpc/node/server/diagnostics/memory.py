@@ -3,8 +3,6 @@
 Measuring Python objects would take too long, so each part is a count times a typical size, plus its values.
 """
 
-from __future__ import annotations
-
 from collections.abc import Callable
 
 from gossip_grpc.common.platforms.process_data import resident_bytes

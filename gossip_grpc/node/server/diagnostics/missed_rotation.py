@@ -4,8 +4,6 @@ gRPC does not report the handshakes that a listener rejects, and a branch usuall
 trust the new certificate. So the head office can only compare the time of the rotation with that of the last contact.
 """
 
-from __future__ import annotations
-
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.node.server.running_node import RunningNode

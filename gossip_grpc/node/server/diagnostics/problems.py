@@ -1,7 +1,5 @@
 """Describes a node's current problems for `status`, `top` and the web UI. Most of them also have an alert."""
 
-from __future__ import annotations
-
 import time
 from collections.abc import Iterator
 

@@ -4,8 +4,6 @@ A field of a log event is omitted unless it is listed here. Messages quote the d
 its first quote.
 """
 
-from __future__ import annotations
-
 import re
 from collections.abc import Mapping
 from typing import Any

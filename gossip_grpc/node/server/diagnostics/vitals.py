@@ -1,7 +1,5 @@
 """A node's self-monitoring: event loop lag, and clock skew relative to its neighbours."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Shares the disk between clients. A write waits for whole commits, so large writes must not pile up in one."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import deque
 from contextlib import suppress

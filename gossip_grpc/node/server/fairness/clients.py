@@ -8,8 +8,6 @@ If a client has too much open, this project's libraries get QUEUE_LIMIT, because
 themselves for a while. Any other library would pass the error on to its application, so its calls wait unread instead.
 """
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections import Counter, deque

@@ -9,8 +9,6 @@ Steps are timed in CPU time. Otherwise a node that is short of CPU would cut its
 This module does not depend on gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 import types
 from collections import defaultdict

@@ -1,7 +1,5 @@
 """Builds the response of ListClients."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import Sequence

@@ -1,7 +1,5 @@
 """Frees the unsent response of a reader that is too slow, on any transport. This module does not depend on gRPC."""
 
-from __future__ import annotations
-
 import asyncio
 from collections import OrderedDict
 from typing import Any

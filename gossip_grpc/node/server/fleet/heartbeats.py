@@ -7,8 +7,6 @@ Nodes do not know each other's load. With each heartbeat, one client is asked to
 are asked for as long as those clients move.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

@@ -1,7 +1,5 @@
 """Tells the operator when a node has more clients than it can serve."""
 
-from __future__ import annotations
-
 import time
 from collections import deque
 

@@ -4,8 +4,6 @@ A lone change is sent immediately. Further changes are collected during a pause,
 fan-out. An instance that has only moved to another node waits longer, because that happens while nodes are busiest.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -5,8 +5,6 @@ know whether a better one exists. So it refuses a client for a few seconds, and 
 After that, the node ends the client's streams periodically, in case another node has recovered.
 """
 
-from __future__ import annotations
-
 import random
 from collections import OrderedDict
 from functools import partial

@@ -9,8 +9,6 @@ signs tells them apart:
    an outage that the failure detector has noticed.
 """
 
-from __future__ import annotations
-
 import asyncio
 import math
 from collections import deque

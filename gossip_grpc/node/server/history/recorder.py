@@ -5,8 +5,6 @@ and its rows. The author is known only while the write is made, and is added to 
 for a live key.
 """
 
-from __future__ import annotations
-
 import asyncio
 import sys
 import time

@@ -1,7 +1,5 @@
 """Converts the records of keys into the versions that a history lists, and orders versions."""
 
-from __future__ import annotations
-
 import struct
 
 from gossip_grpc.core.crdt.members import member_of

@@ -1,7 +1,5 @@
 """The ClusterService: node status, membership, backups and diagnostics."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import json

@@ -1,7 +1,5 @@
 """Serves calls about counters, windowed counters and rate limits."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterator

@@ -4,8 +4,6 @@ PutMany validates a whole batch before it writes any of it. It writes each batch
 disconnects cannot leave a partial batch. Other calls run between batches.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Iterable, Iterator, Sequence

@@ -1,7 +1,5 @@
 """The DiscoveryService: registers, resolves and watches service instances."""
 
-from __future__ import annotations
-
 import asyncio
 import math
 import random

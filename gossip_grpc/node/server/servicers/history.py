@@ -3,8 +3,6 @@
 All journals list versions in one order, so a page token is a position in that order (see page_tokens.py).
 """
 
-from __future__ import annotations
-
 import asyncio
 import json
 from bisect import bisect_right

@@ -1,7 +1,5 @@
 """Serves the calls of limiters, and makes rate-limited requests wait for their reports (allowances.py)."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import random

@@ -1,7 +1,5 @@
 """Starts and ends maintenance for the DiscoveryService. `node/discovery/maintenance.py` applies it."""
 
-from __future__ import annotations
-
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.limits import MAX_TTL
 from gossip_grpc.core.model.records import Record

@@ -1,7 +1,5 @@
 """The QueryService: validates requests and selects members. `queries/` does the rest."""
 
-from __future__ import annotations
-
 import secrets
 from collections.abc import AsyncIterator
 from contextlib import aclosing

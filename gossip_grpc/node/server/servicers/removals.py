@@ -1,7 +1,5 @@
 """The session token of a reset or a removal that may find its work already done."""
 
-from __future__ import annotations
-
 from collections.abc import Callable, Sequence
 from typing import Any
 

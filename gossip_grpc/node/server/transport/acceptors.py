@@ -7,8 +7,6 @@ Linux divides the connections among the servers (SO_REUSEPORT). A second node st
 program of the same user that sets this option can, as gRPC does by default. So `client_acceptors` is 1 by default.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import errno

@@ -5,8 +5,6 @@ push. Their responses wait for that commit together. If a call blocks for anothe
 own tasks, so it delays none of them. This module does not depend on gRPC.
 """
 
-from __future__ import annotations
-
 import asyncio
 from abc import ABC, abstractmethod
 from collections import deque

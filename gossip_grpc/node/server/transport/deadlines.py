@@ -1,7 +1,5 @@
 """Deadlines that share timers, because a timer costs a tenth of a small call, and few deadlines are ever reached."""
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Callable, Hashable
 

@@ -1,7 +1,5 @@
 """Selects the gRPC implementation of the client port: the one in http2/, or grpc.aio (acceptors.py)."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from typing import Protocol
 

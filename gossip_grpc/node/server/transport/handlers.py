@@ -5,8 +5,6 @@ proxy. A caller can therefore ask for an empty response at an interval (`respons
 those, for gRPC and for HTTP calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine

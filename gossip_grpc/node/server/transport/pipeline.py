@@ -7,8 +7,6 @@ The calls have their own lane in the fair queue. The stream is read and written 
 on time and cancellations arrive before the work is done.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequence
 from math import inf

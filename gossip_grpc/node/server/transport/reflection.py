@@ -1,7 +1,5 @@
 """Server reflection that also resolves methods, and includes the schema's comments. grpcio-reflection does neither."""
 
-from __future__ import annotations
-
 from collections.abc import AsyncIterator, Iterable
 from functools import cache
 from typing import Any

@@ -3,8 +3,6 @@
 The link's peer has been authenticated, and vouches for the caller as it does for the records that it relays.
 """
 
-from __future__ import annotations
-
 from collections.abc import Iterable, Mapping
 from functools import partial
 

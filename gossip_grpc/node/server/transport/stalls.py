@@ -6,8 +6,6 @@ client may have cancelled it, and written a newer value at another node. Its can
 The node's samples of its loop lag are seconds apart, and would miss most stalls that outlast a short timeout.
 """
 
-from __future__ import annotations
-
 import asyncio
 from math import inf
 

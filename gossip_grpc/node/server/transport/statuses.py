@@ -1,7 +1,5 @@
 """Converts an error to the google.rpc.Status for its caller, whichever transport the call used."""
 
-from __future__ import annotations
-
 import asyncio
 from urllib.parse import quote
 

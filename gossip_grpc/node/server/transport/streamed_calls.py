@@ -1,7 +1,5 @@
 """Serves the peers' streams of calls (peers/call_streams.py). Each call is checked like a unary one."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from collections.abc import AsyncGenerator, AsyncIterator

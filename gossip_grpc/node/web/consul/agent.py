@@ -1,7 +1,5 @@
 """The endpoints under `agent/` that manage the node's own instances, as permanent registrations."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip_grpc.errors import LocalError, NotFoundError

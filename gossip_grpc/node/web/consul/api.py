@@ -1,7 +1,5 @@
 """Serves a request under `/v1/` within the limits of the HTTP port, with Consul's headers and statuses."""
 
-from __future__ import annotations
-
 from contextlib import closing
 from http import HTTPStatus
 

@@ -4,8 +4,6 @@ A query sleeps on the node's change log, which only tells it when to read again.
 so a token that was withdrawn meanwhile gets none.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing

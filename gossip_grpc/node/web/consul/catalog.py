@@ -1,7 +1,5 @@
 """The endpoints under `catalog/` and `health/`. They are read from the node's own replica."""
 
-from __future__ import annotations
-
 from collections.abc import Callable
 from functools import partial
 

@@ -1,7 +1,5 @@
 """Converts the JSON of Consul's service and check definitions to a registration."""
 
-from __future__ import annotations
-
 import json
 from collections.abc import Collection
 from typing import Any, NamedTuple

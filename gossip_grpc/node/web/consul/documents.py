@@ -1,7 +1,5 @@
 """Describes members and instances in the JSON of Consul's nodes, services and checks."""
 
-from __future__ import annotations
-
 from typing import Any
 
 from gossip_grpc.gen.gossip.v1 import discovery_pb2

@@ -1,7 +1,5 @@
 """The endpoint `kv/`. Every write goes through the voters, so that `cas` is ordered against all of them."""
 
-from __future__ import annotations
-
 import base64
 from dataclasses import replace
 from functools import partial

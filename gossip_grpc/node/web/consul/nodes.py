@@ -1,7 +1,5 @@
 """The endpoints that describe the node itself. Any authenticated client may call them, and none of them blocks."""
 
-from __future__ import annotations
-
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import Member
 from gossip_grpc.node.server.diagnostics.conditions import has_linearizable_conditions
 from gossip_grpc.node.web.consul import documents

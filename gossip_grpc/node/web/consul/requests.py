@@ -1,7 +1,5 @@
 """One request to Consul's API: its parameters, and the native calls that are made on its caller's behalf."""
 
-from __future__ import annotations
-
 import math
 from collections.abc import AsyncGenerator, Collection
 from typing import Any

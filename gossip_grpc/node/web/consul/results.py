@@ -11,8 +11,6 @@ that differs between nodes. Clients use the index of a single key as its version
 number. An absent key has an odd one. All indexes stay below 2^53, which JavaScript can represent.
 """
 
-from __future__ import annotations
-
 import json
 from dataclasses import dataclass
 

@@ -1,7 +1,5 @@
 """The table of the endpoints that are served, with the parameters that each honours."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 

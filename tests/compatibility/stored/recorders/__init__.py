@@ -4,8 +4,6 @@ Each recorder leaves the files to keep in its folder, and returns what a client 
 subfolder `RUNNING`.
 """
 
-from __future__ import annotations
-
 import shutil
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """Two nodes write every kind of data. Node `a` is recorded after a stop, and again after further writes and a kill."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

@@ -1,7 +1,5 @@
 """Two nodes keep a history. Node `a` is backed up, and recorded after a stop and after a kill."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from pathlib import Path

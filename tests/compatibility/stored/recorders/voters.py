@@ -1,7 +1,5 @@
 """Three voters make conditional writes, and are killed together during a hold and a maintenance."""
 
-from __future__ import annotations
-
 import asyncio
 import time
 from dataclasses import asdict

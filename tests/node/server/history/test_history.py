@@ -1,7 +1,5 @@
 """The history of keys, as clients see it: versions, displaced writes, the journals of several nodes, and failures."""
 
-from __future__ import annotations
-
 import asyncio
 import re
 import sqlite3

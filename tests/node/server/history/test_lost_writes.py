@@ -1,7 +1,5 @@
 """Without a journal, a node logs its writes that lost in a partition, but not those that were simply overwritten."""
 
-from __future__ import annotations
-
 import re
 
 import pytest

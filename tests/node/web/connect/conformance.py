@@ -8,8 +8,6 @@ also sends headers and trailers. No service of a node does, so this module adds 
 
 # ruff: noqa: SLF001 - the suite wants trailers, which a node never sends
 
-from __future__ import annotations
-
 import asyncio
 import json
 import os

@@ -1,7 +1,5 @@
 """Requests as Consul's clients send them."""
 
-from __future__ import annotations
-
 import asyncio
 import json
 from typing import Any, NamedTuple

@@ -1,7 +1,5 @@
 """Keys through Consul's API."""
 
-from __future__ import annotations
-
 import asyncio
 from typing import Any
 

@@ -1,7 +1,5 @@
 """What holds for all of Consul's API: honest errors, blocking, tokens, origins and limits."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

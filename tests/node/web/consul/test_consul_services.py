@@ -1,7 +1,5 @@
 """Registrations, the catalog and health through Consul's API."""
 
-from __future__ import annotations
-
 import asyncio
 from pathlib import Path
 

@@ -1,7 +1,5 @@
 """One client's socket: TLS, backpressure in both directions, and a limit on the time that one read may take."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import ssl

@@ -7,8 +7,6 @@ is a stream, is incomplete or compressed, or if its client has no room in the qu
 A read needs neither a commit nor an order, so it is served at once if its lane is empty and the fair queue has time.
 """
 
-from __future__ import annotations
-
 import asyncio
 from collections.abc import Awaitable, Callable
 from concurrent.futures import ThreadPoolExecutor

@@ -1,7 +1,5 @@
 """gRPC's headers and trailers, as in its PROTOCOL-HTTP2.md. This module does no IO."""
 
-from __future__ import annotations
-
 import base64
 import binascii
 from collections.abc import Iterable

@@ -1,7 +1,5 @@
 """Decides when a connection is pinged, drained or closed, by gRPC's proposals A8 and A9. This module does no IO."""
 
-from __future__ import annotations
-
 import random
 from enum import Enum, auto
 from math import inf

@@ -1,7 +1,5 @@
 """Reads a listener's limits from its gRPC options, so that both engines have the same ones."""
 
-from __future__ import annotations
-
 from collections.abc import Sequence
 from math import inf
 from typing import NamedTuple

@@ -1,7 +1,5 @@
 """The port or Unix socket of the nghttp2 engine. It has the interface of `Acceptors`."""
 
-from __future__ import annotations
-
 import asyncio
 import contextlib
 import socket

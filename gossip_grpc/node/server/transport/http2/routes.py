@@ -1,7 +1,5 @@
 """What a connection remembers of each set of headers, because a client repeats a few of them in all of its calls."""
 
-from __future__ import annotations
-
 from collections.abc import Awaitable, Callable
 from math import inf
 from typing import Any, NamedTuple

@@ -4,8 +4,6 @@ libnghttp2 validates all frames, and does HPACK and flow control. It accepts no 
 fatal error or has sent its last frame. Only `receive` and `take_output` can get it there, and then cancel all calls.
 """
 
-from __future__ import annotations
-
 import asyncio
 import struct
 from collections.abc import Callable, Iterable, Mapping

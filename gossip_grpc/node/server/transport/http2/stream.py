@@ -1,7 +1,5 @@
 """One gRPC call on an HTTP/2 stream: its length-prefixed messages, and its status."""
 
-from __future__ import annotations
-
 import asyncio
 import zlib
 from collections.abc import Callable, Iterable, Mapping
