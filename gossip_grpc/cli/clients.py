@@ -2,16 +2,14 @@
 
 import asyncio
 import dataclasses
-from typing import TYPE_CHECKING
 
 import click
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_UNAVAILABLE, Command, SharedOptions, fail, node_options, warn, warn_about_sync
 from gossip_grpc.errors import GossipError
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import ClientInfo, ClientList, Member
+lazy from gossip_grpc.client import ClientInfo, ClientList, Member
+lazy from gossip_grpc.client.transport.failures import check_member
 
 MAX_CONCURRENT_NODES = 16
 
@@ -72,8 +70,6 @@ def format_cells(client: ClientInfo) -> dict[str, str]:
 
 async def _fetch_lists(settings: SharedOptions, limit: int, *, every: bool) -> tuple[list[ClientList], list[str]]:
     """Return the list of each node that has responded, and an error for each of the others."""
-    from gossip_grpc.client.transport.failures import check_member  # noqa: PLC0415 - slow to import
-
     async with settings.async_client() as client:
         lists = [await client.clients(limit=limit)]
         members = await client.members(statuses=("alive", "suspect")) if every else []

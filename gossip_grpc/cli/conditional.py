@@ -1,6 +1,6 @@
 """`gossip-grpc kv create`, `apply` and `edit`: writes that do not overwrite an unseen change."""
 
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import click
 
@@ -17,9 +17,8 @@ from gossip_grpc.cli.base import (
 from gossip_grpc.cli.editor import edit_value
 from gossip_grpc.cli.values import read_content
 from gossip_grpc.errors import ConditionFailedError
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Applied, Client
+lazy from gossip_grpc.client import Applied, Client
+lazy from gossip_grpc.client.results import Item
 
 
 @click.command(cls=Command)
@@ -49,8 +48,6 @@ def create(
     Examples:
       gossip-grpc kv create logins/ann 7f3a
     """
-    from gossip_grpc.client.results import Item  # noqa: PLC0415 - see the docstring of base.py
-
     content = read_content(value, file, "VALUE")
     with settings.client() as client:
         put = [Item(key, content, ttl or None)]
@@ -104,8 +101,6 @@ def apply(
       gossip-grpc kv apply --if-absent bo --put bo 7f3a --delete bob
       gossip-grpc kv apply --if-absent seat/7 --put seat/7 ann --ttl 10m
     """
-    from gossip_grpc.client.results import Item  # noqa: PLC0415 - see the docstring of base.py
-
     if ttl and keep_expiry:
         raise click.UsageError("Give either --ttl or --keep-expiry.")
     if not (puts or deletes):

@@ -2,7 +2,6 @@
 
 import sys
 from dataclasses import asdict, replace
-from typing import TYPE_CHECKING
 
 import click
 
@@ -19,9 +18,9 @@ from gossip_grpc.cli.base import (
 )
 from gossip_grpc.cli.show import format_count
 from gossip_grpc.errors import DeadlineError, SessionLostError, UnavailableError
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Copy, Session
+lazy from gossip_grpc.client import Copy, Dot, Session
+lazy from gossip_grpc.client.methods import unary_method
+lazy from gossip_grpc.client.operations.copies import DEFAULT_COPY_TIMEOUT, leave_with_details
 
 
 @click.command("wait-for-copies", cls=Command)
@@ -49,8 +48,6 @@ def wait_for_copies(settings: SharedOptions, nodes: int, other_site: bool, zone:
       gossip-grpc wait-for-copies --nodes 2
       gossip-grpc wait-for-copies --zone office --durability disk --timeout 10m
     """
-    from gossip_grpc.client.operations.copies import DEFAULT_COPY_TIMEOUT  # noqa: PLC0415 - imports gRPC
-
     if settings.session is not None and not settings.session.to_bytes():  # the wait would confirm nothing
         raise click.BadParameter(EMPTY_ARGUMENT, param_hint="'--session'")
     seconds = settings.timeout or DEFAULT_COPY_TIMEOUT
@@ -72,8 +69,6 @@ def wait_for_copies(settings: SharedOptions, nodes: int, other_site: bool, zone:
 
 def _read_held_writes(settings: SharedOptions, addresses: tuple[str, ...]) -> Session:
     """Return a session of all that the nodes at some addresses hold."""
-    from gossip_grpc.client import Dot, Session  # noqa: PLC0415 - imports gRPC
-
     advice = "That node may hold writes without a copy; pass --session, or only the address that you wrote to"
     held, above_gaps = Session(), set[Dot]()
     for address in addresses:
@@ -106,9 +101,6 @@ def leave(settings: SharedOptions, wait: bool) -> None:
       gossip-grpc leave --address 10.0.0.7:7947
       gossip-grpc leave --wait --timeout 1h
     """
-    from gossip_grpc.client.methods import unary_method  # noqa: PLC0415 - imports gRPC
-    from gossip_grpc.client.operations.copies import leave_with_details  # noqa: PLC0415 - imports gRPC
-
     if wait and sys.stderr.isatty():
         click.echo("waiting for another member to confirm the node's data; Ctrl-C keeps the node running", err=True)
     with settings.client() as client:

@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 import click
 
@@ -22,9 +21,8 @@ from gossip_grpc.cli.base import (
 )
 from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.errors import GossipError, Reason
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import CounterEvent
+lazy from gossip_grpc.client import CounterEvent
+lazy from gossip_grpc.client.operations import counters
 
 MAX_DELETE_BATCH = 100
 """The most counters that a node deletes in one call."""
@@ -212,8 +210,6 @@ def delete(
       gossip-grpc counter delete hits
       gossip-grpc counter delete --prefix page/
     """
-    from gossip_grpc.client.operations import counters  # noqa: PLC0415 - imports gRPC
-
     with settings.runner() as client:
         chosen = several.select_keys(
             keys, prefix, yes, lambda prefix: client.iter_items(counters.list_counters(prefix)), verb="delete"

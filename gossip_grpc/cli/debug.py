@@ -6,7 +6,8 @@ import sys
 import tarfile
 import time
 from pathlib import Path
-from typing import IO, TYPE_CHECKING
+from typing import IO
+lazy from collections.abc import Mapping
 
 import click
 
@@ -14,9 +15,7 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, is_stdout_target, node_options
 from gossip_grpc.common import paths
 from gossip_grpc.errors import GossipError
-
-if TYPE_CHECKING:
-    from collections.abc import Mapping
+lazy from gossip_grpc.client.transport.failures import check_member
 
 
 @click.command(cls=Command)
@@ -62,8 +61,6 @@ def debug(settings: SharedOptions, file: Path, *, every: bool, force: bool) -> N
 
 def _fetch_diagnostics(settings: SharedOptions, name: str, address: str) -> Mapping[str, str]:
     """Fetch the diagnostic files of another node, or an `error.txt` that explains the failure."""
-    from gossip_grpc.client.transport.failures import check_member  # noqa: PLC0415 - slow to import
-
     try:
         check_member(name, address)
         with dataclasses.replace(settings, address=(address,)).client() as client:

@@ -1,15 +1,13 @@
 """Predicts the errors of writes without making them, so that a dry run fails where the real run would."""
 
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from gossip_grpc.cli.base import fail, warn
 from gossip_grpc.common.prefixes import find_common_prefix
 from gossip_grpc.errors import GossipError, Reason
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Client, Status
-    from gossip_grpc.core.model.limits import Limits
+lazy from gossip_grpc.client import Client, Status
+lazy from gossip_grpc.core.model.limits import Limits
+lazy from gossip_grpc.core.replica.usage import BYTES_PER_RECORD
 
 _PROBED_KEYS = 99
 """One less than an Apply may have."""
@@ -20,8 +18,6 @@ _MAX_TOMBSTONE_BYTES = 1_500
 
 def read_limits(status: Status) -> Limits:
     """Return a node's limits on keys and values."""
-    from gossip_grpc.core.model.limits import Limits  # noqa: PLC0415 - heavy; see base.py
-
     return Limits(**{name: status.limits[name].limit for name in ("max_key_bytes", "max_value_bytes")})
 
 
@@ -31,8 +27,6 @@ def check_capacity(status: Status, new_keys: int, added_bytes: int, key_bytes: i
     Args:
         key_bytes: the memory that the keys add besides their values.
     """
-    from gossip_grpc.core.replica.usage import BYTES_PER_RECORD  # noqa: PLC0415 - heavy; see base.py
-
     if status.storage.error:
         fail(f"the real run would fail, because the disk of {status.node_id} is failing: {status.storage.error}")
     # A key may take the place of its own tombstone, and rate limits give way to other data.

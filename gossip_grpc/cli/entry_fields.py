@@ -4,12 +4,11 @@ import binascii
 import time
 from base64 import b64decode
 from collections.abc import Callable
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_grpc.common import parsing
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Item
+lazy from gossip_grpc.client import Item
+lazy from gossip_grpc.process.config.rules import format_value
 
 FIELDS = ("key", "value", "ttl", "expires_at", "node_bound")
 
@@ -53,8 +52,6 @@ def parse_item(found: object, warn: Callable[[str, str], None] = lambda *_: None
     Raises:
         ValueError: the entry is invalid.
     """
-    from gossip_grpc.client import Item  # noqa: PLC0415 - heavy; see base.py
-
     if not isinstance(found, dict):
         raise ValueError('it must be an object such as {"key": "a", "value": "b"}')
     if "ephemeral" in found:  # stored dumps may have this name
@@ -112,8 +109,6 @@ def _parse_seconds(name: str, given: Any, read: Callable[[str], float], allowed:
                 return found
         except ValueError as error:
             why = str(error)
-    from gossip_grpc.process.config.rules import format_value  # noqa: PLC0415 - would slow down every kv command
-
     raise ValueError(f"{name} is {format_value(given)}: {why or f'expected {allowed}'}")
 
 

@@ -3,15 +3,12 @@
 from array import array
 from bisect import bisect_right
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.entry_fields import parse_item
 from gossip_grpc.cli.entry_files import EntryFile
 from gossip_grpc.cli.progress import ProgressLine
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Item
+lazy from gossip_grpc.client import Item
 
 _MAX_REMEMBERED_KEYS = 200_000
 """The first keys of a file, whose repetition gets a warning. They take about 15 MB."""

@@ -8,14 +8,12 @@ import json
 import re
 from base64 import b64decode
 from collections.abc import Iterator
-from typing import IO, TYPE_CHECKING, Any
+from typing import IO, Any
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.store_reader import StoreReader
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Item
-    from gossip_grpc.core.model.limits import Limits
+lazy from gossip_grpc.client import Item
+lazy from gossip_grpc.core.model.limits import Limits
 
 MAX_EXPORT_BYTES = 256 << 20
 """The size of an export, which is held in memory because etcdctl prints it as one object."""

@@ -1,6 +1,6 @@
 """`gossip-grpc event`: cluster-wide pub/sub."""
 
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import click
 
@@ -17,9 +17,7 @@ from gossip_grpc.cli.handlers import handle_events
 from gossip_grpc.cli.kv import session_as_json
 from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.cli.values import read_content
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import SubscriptionEvent
+lazy from gossip_grpc.client import SubscriptionEvent
 
 
 @click.group(cls=CommandGroup)

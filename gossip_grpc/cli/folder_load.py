@@ -3,7 +3,6 @@
 from collections.abc import Sequence
 from dataclasses import replace
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -16,9 +15,7 @@ from gossip_grpc.cli.synced_node import connect_to_synced_node
 from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.client.operations.kv import delete_entries
 from gossip_grpc.errors import GossipError, Reason
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Client
+lazy from gossip_grpc.client import Client
 
 
 def load_folder(

@@ -10,7 +10,7 @@ from contextlib import ExitStack, contextmanager
 from dataclasses import asdict
 from functools import partial
 from itertools import chain
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -29,9 +29,9 @@ from gossip_grpc.common.platforms.file_limit import inherited_file_limit
 from gossip_grpc.common.platforms.signals import TERMINATE_SIGNALS
 from gossip_grpc.errors import DeadlineError, GossipError, UnavailableError
 from gossip_grpc.process.runtime.commands import CommandError, CommandRun, command_environment, stop_commands
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import MemberEvent, SubscriptionEvent
+lazy from gossip_grpc.client import MemberEvent, SubscriptionEvent
+lazy from gossip_grpc.client.membership import MemberTransitions
+lazy from gossip_grpc.process.config.rules import Tags
 
 RETRY_INTERVAL = 0.5
 """Seconds between attempts to reach the node at the start."""
@@ -41,8 +41,6 @@ def parse_tag_pairs(ctx: click.Context, parameter: click.Parameter, given: tuple
     """Parse NAME=VALUE arguments."""
     if not given:
         return {}
-    from gossip_grpc.process.config.rules import Tags  # noqa: PLC0415 - imports the node's settings and the core
-
     if not all(map(str.strip, given)):
         raise click.BadParameter(EMPTY_ARGUMENT, ctx, parameter)
     try:
@@ -220,8 +218,6 @@ def handle_members(
       gossip-grpc members handle -- sh -c 'echo "$GOSSIP_MEMBER: $GOSSIP_EVENT"'
       gossip-grpc members handle --kind dead --tag role=db -- ./page-on-call
     """
-    from gossip_grpc.client.membership import MemberTransitions  # noqa: PLC0415 - slow to import
-
     transitions = MemberTransitions(tags)
     with handler_process(command) as handler, settings.client() as client:
         for event in _open_stream(partial(client.watch, report_sync=True), retry=retry):

@@ -13,6 +13,8 @@ import click
 
 from gossip_grpc.cli.base import DURATION, CommandGroup
 from gossip_grpc.common.platforms.permissions import restrict_to_owner
+lazy from gossip_grpc.process.security.cluster_key import new_key
+lazy from gossip_grpc.process.security.sources import read_keys
 
 _key_file = partial(click.option, "--cluster-key-file", metavar="FILE", envvar="GOSSIP_CLUSTER_KEY_FILE", required=True)
 
@@ -36,8 +38,6 @@ def new() -> None:
       gossip-grpc key new > cluster.key
       gossip-grpc node --cluster-key-file cluster.key
     """
-    from gossip_grpc.process.security.cluster_key import new_key  # noqa: PLC0415 - cryptography is slow to import
-
     print_secret(new_key())
 
 
@@ -60,8 +60,6 @@ def list_keys(cluster_key_file: str) -> None:
     Examples:
       gossip-grpc key list --cluster-key-file cluster.key
     """
-    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
-
     for authority in read_keys(cluster_key_file):
         click.echo(authority.key_id)
 
@@ -78,8 +76,6 @@ def ca(cluster_key_file: str) -> None:
       gossip-grpc members --tls-ca ca.crt --tls-name gossip-grpc \
           --token-file web.token
     """
-    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
-
     for authority in read_keys(cluster_key_file):
         click.echo(authority.pem, nl=False)
 
@@ -94,8 +90,6 @@ def token(cluster_key_file: str) -> None:
     Examples:
       gossip-grpc key token --cluster-key-file cluster.key
     """
-    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
-
     print_secret(read_keys(cluster_key_file)[0].token)
 
 
@@ -114,8 +108,6 @@ def client(directory: Path, cluster_key_file: str, valid: float) -> None:
       grpcurl -cacert web/ca.crt -cert web/client.crt -key web/client.key \
           -authority gossip-grpc 127.0.0.1:7947 list
     """
-    from gossip_grpc.process.security.sources import read_keys  # noqa: PLC0415 - imports gRPC
-
     authorities = read_keys(cluster_key_file)
     now = datetime.datetime.now(datetime.UTC)
     if valid >= (datetime.datetime(datetime.MAXYEAR, 12, 31, tzinfo=datetime.UTC) - now).total_seconds():

@@ -10,10 +10,12 @@ from collections.abc import Mapping
 from typing import Any
 
 import click
+lazy from cryptography import x509
 
 from gossip_grpc.cli.base import EXIT_USAGE, fail, warn
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.common.platforms.environment import received_environment
+lazy from gossip_grpc.process.security import cluster_key
 
 _ACCESS_FILE = "access.toml"
 
@@ -129,8 +131,6 @@ class KubernetesRelease:
 
     def _read_authorities(self) -> dict[str, bytes]:
         """Return `ca.crt` for clients; nothing if the nodes use no TLS."""
-        from gossip_grpc.process.security import cluster_key  # noqa: PLC0415  cryptography takes time to import
-
         if not self._tls_secrets:
             return {}
         secret = self._get_object("secret", self._tls_secrets[0])
@@ -178,8 +178,6 @@ def _list_security_secrets(nodes: Any) -> list[str]:
 
 def _list_public_keys(pem: bytes) -> set[bytes]:
     """Identify CAs by their keys, because a certificate may be signed again."""
-    from cryptography import x509  # noqa: PLC0415  it takes time to import
-
     try:
         certificates = x509.load_pem_x509_certificates(pem)
     except ValueError:

@@ -3,7 +3,7 @@
 import time
 from collections import Counter
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 import click
 
@@ -11,9 +11,7 @@ from gossip_grpc.cli import dry_runs, show, watching
 from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.common.prefixes import find_common_prefix
 from gossip_grpc.core.replica.usage import estimate_key_bytes
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Client, Dot, Entry, Item, Status, Value
+lazy from gossip_grpc.client import Client, Dot, Entry, Item, Status, Value
 
 _EXPIRY_TOLERANCE = 1.0
 """Seconds by which two expiry times may differ and count as equal, since a load turns them into TTLs."""

@@ -3,7 +3,7 @@
 import time
 from collections.abc import Callable
 from dataclasses import asdict
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,9 +18,7 @@ from gossip_grpc.cli.base import (
     session_option,
     warn,
 )
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Maintenance
+lazy from gossip_grpc.client import Maintenance
 
 
 @click.group(cls=CommandGroup)

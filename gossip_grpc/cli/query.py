@@ -4,7 +4,7 @@ import json
 import sys
 import time
 from functools import partial
-from typing import IO, TYPE_CHECKING
+from typing import IO
 
 import click
 
@@ -21,9 +21,7 @@ from gossip_grpc.cli.handlers import (
 from gossip_grpc.cli.values import read_content
 from gossip_grpc.common.parsing import escape_controls, split_list
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Answer, Query, QueryResult
+lazy from gossip_grpc.client import Answer, Query, QueryResult
 
 
 @click.group(cls=CommandGroup)

@@ -6,7 +6,7 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from itertools import batched
 from operator import itemgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import redis
 
@@ -16,9 +16,7 @@ from gossip_grpc.cli.store_reader import StoreReader
 from gossip_grpc.cli.values import decode_if_text
 from gossip_grpc.core.model.limits import MAX_ELEMENTS, Limits
 from gossip_grpc.errors import ConfigError
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Item, Value
+lazy from gossip_grpc.client import Item, Value
 
 _PAGE_KEYS, _PAGE_BYTES = 1_000, 8 << 20
 """The keys that one round trip asks for, and the bytes of their values."""

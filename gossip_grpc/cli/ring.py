@@ -1,7 +1,6 @@
 """`gossip-grpc ring`: shows key ownership for applications that shard their data with `gossip_grpc.ring`."""
 
 from dataclasses import asdict
-from typing import TYPE_CHECKING
 
 import click
 
@@ -16,9 +15,7 @@ from gossip_grpc.cli.base import (
     node_options,
 )
 from gossip_grpc.cli.handlers import parse_tag_pairs
-
-if TYPE_CHECKING:
-    from gossip_grpc.ring import Ring
+lazy from gossip_grpc.ring import Ring
 
 _ring_options = combine_options(
     click.option("--copies", type=click.IntRange(1), default=3, show_default=True, help="Number of replicas per key."),
@@ -96,8 +93,6 @@ def shares(settings: SharedOptions, copies: int, tags: dict[str, str], grace: fl
 
 
 def _build_ring(settings: SharedOptions, tags: dict[str, str], grace: float, without: tuple[str, ...]) -> Ring:
-    from gossip_grpc.ring import Ring  # noqa: PLC0415 - imports gRPC
-
     with settings.client() as client:
         found = Ring((one for one in client.members() if one.node_id not in without), tags=tags, grace=grace)
     if not found.members:

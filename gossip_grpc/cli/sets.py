@@ -2,7 +2,6 @@
 
 from collections.abc import Iterable
 from itertools import chain
-from typing import TYPE_CHECKING
 
 import click
 
@@ -17,9 +16,9 @@ from gossip_grpc.cli.base import (
     session_option,
 )
 from gossip_grpc.cli.long_running import long_running
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Client, SetEvent
+lazy from gossip_grpc.client import Client, SetEvent
+lazy from gossip_grpc.client.methods import listing_method
+lazy from gossip_grpc.client.operations.sets import list_elements, list_hidden_elements, list_hidden_sets
 
 _MAX_BATCH_ELEMENTS, _MAX_BATCH_CHARACTERS = 1_000, 512 << 10
 """Limits of one call that removes elements. That many characters fit into a message even at four bytes each."""
@@ -100,9 +99,6 @@ def clear(
       gossip-grpc set clear colours
       gossip-grpc set clear --prefix tags/
     """
-    from gossip_grpc.client.methods import listing_method  # noqa: PLC0415 - imports gRPC
-    from gossip_grpc.client.operations.sets import list_hidden_elements, list_hidden_sets  # noqa: PLC0415 - as above
-
     with settings.client() as client:
 
         def list_clearable(prefix: str) -> Iterable[object]:
@@ -140,8 +136,6 @@ def get(settings: SharedOptions, key: str) -> None:
       gossip-grpc set get colours
       gossip-grpc set get colours --output json
     """
-    from gossip_grpc.client.operations.sets import list_elements  # noqa: PLC0415 - imports gRPC
-
     ordered = settings.collect_listing(list_elements(key))
     if settings.json:
         show.as_json({"key": key, "elements": [show.value_as_json(element) for element in ordered]})

@@ -4,6 +4,7 @@ import sys
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from itertools import chain, islice
 from typing import Any
+lazy from concurrent.futures import ThreadPoolExecutor
 
 import click
 
@@ -72,7 +73,6 @@ def apply_to_keys(keys: Sequence[str], work: Callable[[str], bool], *, done: str
         work: changes one key, and returns whether anything changed.
         done: the action in the past tense for error messages, such as "deleted".
     """
-    from concurrent.futures import ThreadPoolExecutor  # noqa: PLC0415 - most commands do not need it
 
     def work_on_batch(batch: Sequence[str]) -> Iterator[str]:
         calls = [threads.submit(work, key) for key in batch]

@@ -13,14 +13,18 @@ from base64 import b64encode
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import asdict
 from itertools import chain, islice, repeat
-from typing import TYPE_CHECKING, Literal
+from typing import Literal
+lazy import shutil
 
 import click
+lazy from rich import box
+lazy from rich.cells import cell_len, set_cell_size
+lazy from rich.console import Console
+lazy from rich.table import Table
+lazy from rich.text import Text
 
 from gossip_grpc.common.parsing import escape_controls
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Dot, SyncState
+lazy from gossip_grpc.client import Dot, SyncState
 
 _WIDTH_SAMPLE_ROWS = 1000
 """Column widths in a pipe are computed from this many rows. Later rows are streamed."""
@@ -144,8 +148,6 @@ def print_item(text: str) -> None:
     """Print an item of a list. On a terminal it wraps between words, and in a pipe it stays on one line."""
     line = f"- {escape_controls(text)}"
     if sys.stdout.isatty():
-        import shutil  # noqa: PLC0415  a short command does not need it
-
         width = shutil.get_terminal_size().columns
         line = textwrap.fill(line, width, subsequent_indent="  ", break_long_words=False, break_on_hyphens=False)
     click.echo(line)
@@ -215,12 +217,6 @@ def _delimit_cell(text: str) -> str:
 def _print_terminal_table(
     columns: Sequence[str], rows: Iterable[Sequence[str]], right: Sequence[str], cut: bool
 ) -> None:
-    from rich import box  # noqa: PLC0415 - slow to import, and not needed in a pipe
-    from rich.cells import cell_len  # noqa: PLC0415
-    from rich.console import Console  # noqa: PLC0415
-    from rich.table import Table  # noqa: PLC0415
-    from rich.text import Text  # noqa: PLC0415
-
     listed = list(rows)
     if not listed:
         click.echo("(none)")
@@ -261,8 +257,6 @@ def _wrap_columns(
 
     Returns styled lines, or an empty list if the table fits without breaking words.
     """
-    from rich.cells import cell_len, set_cell_size  # noqa: PLC0415 - heavy, as above
-
     beside = [index for index, _ in enumerate(columns) if any(row[index] for row in rows)]
     widths = {index: max(cell_len(columns[index]), *(cell_len(row[index]) for row in rows)) for index in beside}
     last = beside[-1]

@@ -3,16 +3,13 @@
 from abc import ABC, abstractmethod
 from collections import Counter
 from collections.abc import Iterator
-from typing import TYPE_CHECKING
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.values import decode_if_text
 from gossip_grpc.client import Item
 from gossip_grpc.core.model.limits import MAX_TTL, Limits
 from gossip_grpc.errors import LocalError
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Value
+lazy from gossip_grpc.client import Value
 
 
 class StoreReader(ABC):

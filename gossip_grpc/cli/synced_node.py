@@ -3,15 +3,13 @@
 from collections.abc import Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from dataclasses import replace
-from typing import TYPE_CHECKING
 
 import click
 
 from gossip_grpc.cli.base import EXIT_UNAVAILABLE, SharedOptions, fail
 from gossip_grpc.errors import GossipError
-
-if TYPE_CHECKING:
-    from gossip_grpc.cli.command_runner import CommandRunner
+lazy from gossip_grpc.cli.command_runner import CommandRunner
+lazy from gossip_grpc.client.operations.cluster import get_status
 
 allow_unsynced_option = click.option(
     "--allow-unsynced", is_flag=True, help="Accept a node that is not in sync, and so may lack writes of other nodes."
@@ -40,7 +38,5 @@ def connect_to_synced_node(
 
 
 def _describe_problem(client: CommandRunner) -> str:
-    from gossip_grpc.client.operations.cluster import get_status  # noqa: PLC0415 - imports gRPC
-
     status = client.run(get_status())
     return f"node {status.node_id} {status.sync.problem}" if status.sync and status.sync.problem else ""

@@ -5,7 +5,6 @@ import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 import click
 
@@ -27,9 +26,9 @@ from gossip_grpc.common import input_files, paths
 from gossip_grpc.common.platforms.files import sync_path
 from gossip_grpc.common.platforms.locks import try_lock
 from gossip_grpc.errors import ConfigError
-
-if TYPE_CHECKING:
-    from gossip_grpc.process.security.token_entries import TokenEntry
+lazy from gossip_grpc.process.security import access, token_entries
+lazy from gossip_grpc.process.security.access import describe_pattern
+lazy from gossip_grpc.process.security.token_entries import TokenEntry
 
 _LOCK_TIMEOUT = 10.0
 """Seconds for which a command waits for another one that changes the access file."""
@@ -60,8 +59,6 @@ def token() -> None:
 
 
 def _check_grants(_: click.Context, option: click.Parameter, given: tuple[str, ...]) -> tuple[str, ...]:
-    from gossip_grpc.process.security.access import describe_pattern  # noqa: PLC0415 - imports gRPC
-
     try:
         warnings = [describe_pattern(str(option.name), text) for text in given]
     except ValueError as error:
@@ -146,8 +143,6 @@ def new(
       gossip-grpc kv put flags/banner on --token-file web.token
       gossip-grpc token new --kubernetes gossip-grpc --role read --name ops
     """
-    from gossip_grpc.process.security import access, token_entries  # noqa: PLC0415 - imports gRPC
-
     prefixes = {"prefixes": prefix, **kinds}
     if role == access.Role.ADMIN and any(prefixes.values()):
         fail("--prefix cannot be combined with the role admin, which has full access", code=2)
@@ -195,8 +190,6 @@ def list_tokens(settings: SharedOptions, access_file: str, kubernetes: str | Non
       gossip-grpc token list --access-file /etc/gossip-grpc/access.toml
       gossip-grpc token list --kubernetes gossip-grpc
     """
-    from gossip_grpc.process.security import token_entries  # noqa: PLC0415 - imports gRPC
-
     if kubernetes is None:
         entries = token_entries.list_tokens(access_file, input_files.read_text(access_file))
     else:
@@ -226,7 +219,6 @@ def revoke(wanted: tuple[str, ...], access_file: str, kubernetes: str | None, *,
       gossip-grpc token revoke 3fa9c1e0
       gossip-grpc token revoke shop --keep-newest --kubernetes gossip-grpc
     """
-    from gossip_grpc.process.security import token_entries  # noqa: PLC0415 - imports gRPC
 
     def remove_from(path: str, text: str) -> tuple[list[TokenEntry], str]:
         entries = token_entries.list_tokens(path, text)

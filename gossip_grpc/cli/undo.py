@@ -10,16 +10,15 @@ from enum import StrEnum
 from itertools import groupby
 from math import inf
 from operator import attrgetter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_grpc.cli import show
 from gossip_grpc.cli.batches import MAX_APPLY_BYTES, MAX_APPLY_KEYS, split_batches
 from gossip_grpc.cli.history_coverage import find_uncovered, has_missed
 from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.errors import ConditionFailedError, GossipError, Reason
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Client, Dot, History, HistorySource, Version
+lazy from gossip_grpc.client import Client, Dot, History, HistorySource, Item, Version
+lazy from gossip_grpc.client.operations.conditional import apply_changes
 
 _MAX_BATCH_BYTES = MAX_APPLY_BYTES - (16 << 10)
 """Leaves room for the TTLs."""
@@ -177,8 +176,6 @@ def put_steps(client: Client, steps: Sequence[Step], durability: str | None, nod
 
 def put_versions(client: Client, versions: Iterable[Version], durability: str | None, node_time: float) -> None:
     """Write earlier values as plain puts, which need no voters. Each keeps the rest of its lifetime."""
-    from gossip_grpc.client import Item  # noqa: PLC0415 - imports gRPC
-
     clock_offset = node_time - time.monotonic()
 
     def find_ttl(version: Version) -> float | None:
@@ -195,8 +192,6 @@ def _write_versions(
     now: float,
 ) -> None:
     """Write earlier values atomically, with their exact expiry times. `now` is the nodes' Unix time."""
-    from gossip_grpc.client.operations.conditional import apply_changes  # noqa: PLC0415 - imports gRPC
-
     call = apply_changes(
         conditions=conditions,
         put={key: _value_of(version) for key, version in versions.items()},

@@ -4,7 +4,7 @@ import json
 import sys
 import time
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import click
 
@@ -12,9 +12,7 @@ from gossip_grpc.cli import show, times
 from gossip_grpc.cli.base import combine_options
 from gossip_grpc.common.parsing import escape_json_controls
 from gossip_grpc.errors import GossipError
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Dot, SyncState
+lazy from gossip_grpc.client import Dot, SyncState
 
 _MAX_VALUE_WIDTH = 60
 """Characters of a value that are shown on a terminal."""

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -18,9 +18,7 @@ from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.common.platforms.signals import TERMINATE_SIGNALS, add_loop_handler
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.process.config import addresses
-
-if TYPE_CHECKING:
-    from gossip_grpc.process.security import ReloadingCredentials
+lazy from gossip_grpc.process.security import CertificateFiles, ReloadingCredentials, tls
 
 CERTIFICATE_POLL_INTERVAL = 1.0
 """Seconds between checks for renewed certificate files."""
@@ -93,8 +91,6 @@ def xds(
             "--xds-tls-cert and --xds-tls-key, or use --insecure on a trusted network",
             code=EXIT_USAGE,
         )
-    from gossip_grpc.process.security import CertificateFiles, ReloadingCredentials  # noqa: PLC0415 - slow to import
-
     certificates = (
         ReloadingCredentials(CertificateFiles(xds_tls_ca, xds_tls_cert, xds_tls_key)) if xds_tls_cert else None
     )
@@ -132,8 +128,6 @@ async def _run_server(
         from gossip_grpc.integrations.xds.server import XdsServer  # noqa: PLC0415 - needs the extra
     except ModuleNotFoundError as error:
         fail(str(error), code=EXIT_USAGE)
-    from gossip_grpc.process.security import tls  # noqa: PLC0415 - slow to import
-
     credentials = reloader = None
     if certificates is not None:
         credentials = tls.server_credentials(certificates, mutual=bool(certificates.current.authorities))

@@ -6,6 +6,7 @@ import re
 import unicodedata
 from pathlib import Path
 from typing import IO, Any
+lazy import tomllib
 
 from gossip_grpc.errors import ConfigError
 
@@ -83,8 +84,6 @@ def read_toml(path: str | Path) -> dict[str, Any]:
 
 def parse_toml(path: str, text: str) -> dict[str, Any]:
     """Parse TOML text. `path` is used in errors."""
-    import tomllib  # noqa: PLC0415  a short command does not need it
-
     too_deep = ConfigError(f"{path}: is nested too deeply for a table of settings; {_ADVICE}")
     if re.search(_DEEP_TOML_KEY, text):
         raise too_deep

@@ -9,6 +9,8 @@ import re
 from collections.abc import Iterable
 from datetime import datetime
 from math import inf
+lazy from difflib import get_close_matches
+lazy from ipaddress import ip_address
 
 _QUOTES = {'"': '"', "'": "'", "“": "”"}
 
@@ -198,8 +200,6 @@ def strip_tls_scheme(address: str) -> str:
 
 def is_loopback(host: str) -> bool:
     """Whether a host is `localhost` or a loopback address. No name is resolved, because its records may change."""
-    from ipaddress import ip_address  # noqa: PLC0415  a short command does not need it
-
     try:
         return host.lower() == "localhost" or ip_address(host).is_loopback
     except ValueError:
@@ -209,8 +209,6 @@ def is_loopback(host: str) -> bool:
 def nearest_name(name: str, known: Iterable[str]) -> str:
     """Return the most similar known name; empty if none is close."""
     by_fold = {_fold_name(each): each for each in known}
-    from difflib import get_close_matches  # noqa: PLC0415  a short command does not need it
-
     return next((by_fold[each] for each in get_close_matches(_fold_name(name), by_fold, 1)), "")
 
 

@@ -8,6 +8,10 @@ from contextlib import suppress
 from hashlib import blake2b
 from typing import Any
 
+lazy from django.conf import settings
+lazy from django.core.exceptions import ImproperlyConfigured
+lazy from django.utils.crypto import salted_hmac
+
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.integrations.http_limits import DEFAULT_KEY_PREFIX
 
@@ -22,10 +26,6 @@ def build_prefix(*facts: object) -> str:
 
 def derive_site_prefix() -> str:
     """Return a Django site's prefix. Many sites name their URLs `config.urls`, but no two share a secret key."""
-    from django.conf import settings  # noqa: PLC0415  Django is optional
-    from django.core.exceptions import ImproperlyConfigured  # noqa: PLC0415  as above
-    from django.utils.crypto import salted_hmac  # noqa: PLC0415  as above
-
     secret = ""
     with suppress(ImproperlyConfigured):  # it is empty
         secret = salted_hmac("gossip_grpc", "KEY_PREFIX", algorithm="sha256").hexdigest()

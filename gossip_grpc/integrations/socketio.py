@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import closing, suppress
 from dataclasses import replace
 from functools import partial
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_grpc import (
     AsyncClient,
@@ -40,8 +40,7 @@ except ModuleNotFoundError as error:
         raise
     raise ModuleNotFoundError(without_extra("python-socketio", "socketio"), name="socketio") from None
 
-if TYPE_CHECKING:
-    from gossip_grpc import BlockingNode, Node
+lazy from gossip_grpc import BlockingNode, Node
 
 __all__ = ["AsyncGossipManager", "GossipManager"]
 

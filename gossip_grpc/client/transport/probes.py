@@ -8,7 +8,7 @@ import math
 import time
 from collections.abc import Callable, Collection, Mapping
 from dataclasses import dataclass, field, replace
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from weakref import ref
 
 import grpc
@@ -28,9 +28,8 @@ from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import ClusterServiceWatchNodeRequest, ClusterServiceWatchNodeResponse
 from gossip_grpc.gen.gossip.v1.cluster_pb2_grpc import ClusterServiceStub
 from gossip_grpc.process.runtime.fork_safety import can_wait_in_grpc
-
-if TYPE_CHECKING:
-    from gossip_grpc.client.results import Status
+lazy from gossip_grpc.client.operations.cluster import get_status
+lazy from gossip_grpc.client.results import Status
 
 HEALTH_REQUEST = health_pb2.HealthCheckRequest()
 
@@ -133,8 +132,6 @@ class NodeProbes:
 
 def fetch_status(pool: ConnectionPool, connection: Connection) -> Status | None:
     """Return the status of a connection's node; None if the call fails."""
-    from gossip_grpc.client.operations.cluster import get_status  # noqa: PLC0415  only a short command has not loaded it
-
     call, stub = get_status(), ClusterServiceStub(connection.plain_channel)
     try:
         return call.read(pool.call_once(stub.GetStatus, call.request, PROBE_TIMEOUT)[0])

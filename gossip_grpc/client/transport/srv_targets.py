@@ -12,6 +12,7 @@ from threading import Thread
 from gossip_grpc.client.transport.failover import Target, Targets
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.process.runtime.process import Process, current_process
+lazy from gossip_grpc.process.runtime.srv_lookup import look_up_srv_ranks
 
 SRV_REFRESH_INTERVAL, SRV_RETRY_INTERVAL = 5.0, 1.0
 """Minimum seconds between lookups: while the current node works, and while it does not."""
@@ -73,8 +74,6 @@ class SrvTargets(Targets):
 
     def _look_up_name(self, name: str) -> str:
         """Update the addresses of one name, and return the problem if that fails."""
-        from gossip_grpc.process.runtime.srv_lookup import look_up_srv_ranks  # noqa: PLC0415  it would slow down every command
-
         try:
             ranks = look_up_srv_ranks(name)
         except OSError as error:

@@ -4,11 +4,8 @@ import os
 import signal
 import sys
 from contextlib import contextmanager, suppress
-from typing import TYPE_CHECKING
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable, Iterator
+lazy import asyncio
+lazy from collections.abc import Callable, Iterator
 
 TERMINATE_SIGNALS: tuple[signal.Signals, ...]
 """Requests to stop, other than Ctrl-C. On Windows, another process can send only Ctrl-Break."""

@@ -13,15 +13,14 @@ from gossip_grpc.client.limiter.host.backend import HostTableSource
 from gossip_grpc.client.limiter.host.settings import build_config
 from gossip_grpc.integrations.limits.counters import WindowCounters
 from gossip_grpc.integrations.limits.options import StorageOptions, configuration_errors
+lazy from gossip_grpc.client import blocking
+lazy from gossip_grpc.client.transport import environment
 
 __all__ = ["AsyncGossipStorage", "EmbeddedGossipStorage", "GossipStorage"]
 
 
 def open_limiter_transport(**arguments: Any) -> BackendSource:
     """Connect to daemons, with the environment's defaults."""
-    from gossip_grpc.client import blocking  # noqa: PLC0415  the host table needs no gRPC
-    from gossip_grpc.client.transport import environment  # noqa: PLC0415  as above
-
     return blocking.open_limiter_transport(**environment.client_arguments() | arguments)
 
 

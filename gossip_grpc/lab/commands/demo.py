@@ -7,7 +7,7 @@ import sys
 from collections.abc import Iterator
 from contextlib import AbstractAsyncContextManager, contextmanager, suppress
 from pathlib import Path
-from typing import TYPE_CHECKING, Protocol
+from typing import Protocol
 
 import click
 
@@ -15,12 +15,13 @@ from gossip_grpc.cli.base import Command, fail
 from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, STOP_SIGNALS, add_loop_handler, remove_loop_handler
 from gossip_grpc.common.platforms.terminal import has_cursor_control
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.demo.board import Board, StoryStep
-    from gossip_grpc.lab.demo.nodes import NodeProcesses
-    from gossip_grpc.lab.demo.services import ServiceList
-    from gossip_grpc.lab.demo.story import Story
+lazy from gossip_grpc.lab.commands.demo_live import LiveView
+lazy from gossip_grpc.lab.commands.demo_plain import PlainView
+lazy from gossip_grpc.lab.commands.demo_suggestions import suggest_commands
+lazy from gossip_grpc.lab.demo.board import Board, StoryStep
+lazy from gossip_grpc.lab.demo.nodes import NodeProcesses
+lazy from gossip_grpc.lab.demo.services import ServiceList, load_services
+lazy from gossip_grpc.lab.demo.story import Story
 
 EXIT_DIVERGED = 1
 
@@ -53,8 +54,6 @@ def demo(nodes: int, services: Path | None, seed: int | None, keep: bool) -> Non
       gossip-grpc demo | cat
     """
     # Imported lazily, so that --help does not load gRPC.
-    from gossip_grpc.lab.demo.services import load_services  # noqa: PLC0415
-
     found = load_services(services)
     if not found.items:
         fail(f"{found.source}: no services found. Expected the format of services(5).", code=EXIT_DIVERGED)
@@ -113,8 +112,6 @@ def _handle_signals(interruption: SignalHandler) -> Iterator[None]:
 
 async def _run_demo(nodes: int, services: ServiceList, seed: int, keep: bool) -> int:
     """Run the demo; returns the exit code."""
-    from gossip_grpc.lab.demo.nodes import NodeProcesses  # noqa: PLC0415  # imports gRPC
-
     cluster = NodeProcesses(nodes)
     interruption = SignalHandler(cluster)
     try:
@@ -131,9 +128,6 @@ async def _run_demo(nodes: int, services: ServiceList, seed: int, keep: bool) ->
 
 
 async def _run_story(cluster: NodeProcesses, services: ServiceList, seed: int, keep: SignalHandler | None) -> int:
-    from gossip_grpc.lab.commands.demo_suggestions import suggest_commands  # noqa: PLC0415  # imports gRPC
-    from gossip_grpc.lab.demo.story import Story  # noqa: PLC0415
-
     view = _make_view(_format_headline(cluster, services, seed))
     story = Story(cluster, services, random.Random(seed), view.report_step)
     async with view.display_board(story.board):
@@ -171,11 +165,7 @@ def _make_view(headline: str) -> _DemoView:
     """The live view if the terminal supports it, otherwise the plain view."""
     encoding = (getattr(sys.stdout, "encoding", None) or "").lower().replace("-", "")
     if has_cursor_control() and encoding == "utf8":
-        from gossip_grpc.lab.commands.demo_live import LiveView  # noqa: PLC0415  # imports rich
-
         return LiveView(headline)
-    from gossip_grpc.lab.commands.demo_plain import PlainView  # noqa: PLC0415  # only one view is needed
-
     return PlainView(headline)
 
 

@@ -5,14 +5,11 @@ import shutil
 import sys
 from collections.abc import Mapping
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from gossip_grpc.cli.base import PROGRAM
 from gossip_grpc.common.platforms.children import quote_argument
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.demo.checks import ExpectedData
-    from gossip_grpc.lab.demo.nodes import NodeProcesses
+lazy from gossip_grpc.lab.demo.checks import ExpectedData
+lazy from gossip_grpc.lab.demo.nodes import NodeProcesses
 
 _PREFERRED_KEY = "services/http/tcp"
 

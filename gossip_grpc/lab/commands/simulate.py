@@ -13,6 +13,8 @@ from time import monotonic
 from typing import Any
 
 import click
+lazy from rich.console import Console
+lazy from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
 from gossip_grpc.cli.base import EXIT_USAGE, LazyGroup, SharedOptions, fail, output_option
 from gossip_grpc.common import paths
@@ -139,9 +141,6 @@ def progress_bar(total: float, label: str) -> Iterator[Callable[[float], None]]:
     if not sys.stderr.isatty():
         yield lambda _: None
         return
-    from rich.console import Console  # noqa: PLC0415  # slow to import, and not needed for a pipe
-    from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn  # noqa: PLC0415
-
     columns = (TextColumn(label), BarColumn(), TextColumn("{task.percentage:3.0f} %"), TimeRemainingColumn())
     bar = Progress(*columns, console=Console(stderr=True), transient=True)
     task = bar.add_task(label, total=total)

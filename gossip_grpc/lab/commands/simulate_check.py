@@ -5,7 +5,6 @@ import re
 from contextlib import closing
 from pathlib import Path
 from time import monotonic
-from typing import TYPE_CHECKING
 
 import click
 
@@ -13,9 +12,11 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, is_option_given
 from gossip_grpc.lab.commands.simulate import json_option, progress_bar
 from gossip_grpc.lab.commands.simulate_cluster import read_scenario
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.sim.check import CheckedSchedule
+lazy from gossip_grpc.lab.sim import faults
+lazy from gossip_grpc.lab.sim.check import CheckedSchedule, run, run_seeds, with_plant
+lazy from gossip_grpc.lab.sim.schedule import ScheduleError
+lazy from gossip_grpc.lab.sim.shrink import shrink, timed_lines
+lazy from gossip_grpc.lab.sim.sites.checks import CheckCounts
 
 EXIT_VIOLATION = 1
 """The exit code when a schedule failed."""
@@ -102,8 +103,6 @@ def check(
       gossip-grpc simulate check --plant tie-by-arrival
     """
     # Imports the engine and protobuf, which --help does not need
-    from gossip_grpc.lab.sim import faults  # noqa: PLC0415
-
     if plant == "list":
         show.print_table(("name", "bug"), [(name, faults.describe_fault(name)) for name in faults.FAULTS])
         return
@@ -125,9 +124,6 @@ def check(
 
 
 def _check_scenario(settings: SharedOptions, scenario: str, seed: int, plant: str | None) -> None:
-    from gossip_grpc.lab.sim.check import run, with_plant  # noqa: PLC0415
-    from gossip_grpc.lab.sim.schedule import ScheduleError  # noqa: PLC0415
-
     text = read_scenario(scenario)
     try:
         with with_plant(plant):
@@ -153,9 +149,6 @@ def _check_seeds(
     has_sites: bool,
     workload: str,
 ) -> None:
-    from gossip_grpc.lab.sim.check import run_seeds  # noqa: PLC0415
-    from gossip_grpc.lab.sim.sites.checks import CheckCounts  # noqa: PLC0415
-
     start = monotonic()
     done, cpu, virtual, messages, writes, folded = 0, 0.0, 0.0, 0, 0, 0
     failures: list[CheckedSchedule] = []
@@ -215,9 +208,6 @@ def _check_seeds(
 
 
 def _shrink_failure(outcome: CheckedSchedule, plant: str | None) -> str:
-    from gossip_grpc.lab.sim.check import with_plant  # noqa: PLC0415
-    from gossip_grpc.lab.sim.shrink import shrink, timed_lines  # noqa: PLC0415
-
     lines = timed_lines(outcome.text.splitlines())
     try:
         with progress_bar(lines, "Shrinking") as on_progress, with_plant(plant):

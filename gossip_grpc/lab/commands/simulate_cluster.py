@@ -4,7 +4,7 @@ from collections.abc import Iterator
 from dataclasses import replace
 from importlib.resources import files
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -12,11 +12,16 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail
 from gossip_grpc.common import input_files, paths
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange, json_option, plot_option, progress_bar, seed_option
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.epidemics.plots import Panel
-    from gossip_grpc.lab.sim.schedule import Schedule
-    from gossip_grpc.lab.sim.world import World
+lazy from gossip_grpc.lab.epidemics import plots
+lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
+lazy from gossip_grpc.lab.sim.actions import Simulation
+lazy from gossip_grpc.lab.sim.check import run_checked
+lazy from gossip_grpc.lab.sim.report import build_report
+lazy from gossip_grpc.lab.sim.schedule import Schedule, ScheduleError, parse
+lazy from gossip_grpc.lab.sim.schedule import format as format_schedule
+lazy from gossip_grpc.lab.sim.stats import KINDS, informed_shares, percentile
+lazy from gossip_grpc.lab.sim.trace import TraceRecorder, format_event
+lazy from gossip_grpc.lab.sim.world import World
 
 EXIT_UNMET = 1
 """The exit code if an expectation is not met."""
@@ -53,8 +58,6 @@ def read_scenario(name: str) -> str:
 
 def load_scenario(name: str) -> Schedule:
     """Read and parse a bundled scenario or a scenario file."""
-    from gossip_grpc.lab.sim.schedule import ScheduleError, parse  # noqa: PLC0415 - not needed for help
-
     try:
         return parse(read_scenario(name), f"scenario {Path(name).name}")
     except ScheduleError as error:
@@ -116,10 +119,6 @@ def cluster(
         schedule = replace(schedule, end=duration)
     if traced and settings.json:
         fail("--trace and --json cannot be combined", code=EXIT_USAGE)
-    from gossip_grpc.lab.sim.actions import Simulation  # noqa: PLC0415 - not needed for help
-    from gossip_grpc.lab.sim.check import run_checked  # noqa: PLC0415 - likewise
-    from gossip_grpc.lab.sim.trace import TraceRecorder, format_event  # noqa: PLC0415 - likewise
-
     world = Simulation(
         schedule, seed, trace=TraceRecorder(lambda event: click.echo(format_event(event))) if traced else None
     )
@@ -127,8 +126,6 @@ def cluster(
         run_checked(world, on_progress)
     _print_report(settings, world)
     if plot is not None:
-        from gossip_grpc.lab.epidemics import plots  # noqa: PLC0415  # only needed for --plot
-
         plots.draw(
             plot, f"{schedule.title.partition(':')[0].rstrip('.') or scenario}, seed {seed}", list(plot_panels(world))
         )
@@ -145,11 +142,9 @@ def _list_scenarios(settings: SharedOptions) -> None:
 
 
 def _resize_cluster(schedule: Schedule, nodes: int) -> Schedule:
-    from gossip_grpc.lab.sim.schedule import ScheduleError, format, parse  # noqa: A004, PLC0415 - not needed for help
-
     sized = schedule.with_nodes(nodes)
     try:
-        return parse(format(sized), f"the scenario with --nodes {nodes}")
+        return parse(format_schedule(sized), f"the scenario with --nodes {nodes}")
     except ScheduleError as error:
         fail(str(error), code=EXIT_USAGE)
 
@@ -158,8 +153,6 @@ def _resize_cluster(schedule: Schedule, nodes: int) -> Schedule:
 
 
 def _print_report(settings: SharedOptions, world: World) -> None:
-    from gossip_grpc.lab.sim.report import build_report  # noqa: PLC0415 - not needed for help
-
     figures = build_report(world)
     if settings.json:
         show.as_json(figures)
@@ -225,9 +218,6 @@ def _round_rows(samples: list[dict[str, Any]]) -> Iterator[tuple[str, ...]]:
 
 def plot_panels(world: World) -> Iterator[Panel]:
     """The plots of a run: the propagation of writes, and traffic by kind."""
-    from gossip_grpc.lab.epidemics.plots import Panel, Series  # noqa: PLC0415  # only needed for --plot
-    from gossip_grpc.lab.sim.stats import KINDS, informed_shares, percentile  # noqa: PLC0415 - likewise
-
     spreads = [spread for spread in world.stats.spreads if spread.delays]
     curves = Panel("milliseconds after the write", "share of the nodes that have it", x_log=True, percent=True, y_min=0)
     if spreads:

@@ -3,7 +3,8 @@
 from collections.abc import Callable
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
+lazy from collections.abc import Sequence
 
 import click
 
@@ -11,12 +12,10 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import EXIT_USAGE, Command, DurationType, SharedOptions, fail
 from gossip_grpc.lab.commands.simulate import json_option, plot_option, progress_bar, seed_option
 from gossip_grpc.lab.commands.simulate_series import format_label, number_list_option, offset_progress, split_parameters
-
-if TYPE_CHECKING:
-    from collections.abc import Sequence
-
-    from gossip_grpc.lab.epidemics.plots import Panel
-    from gossip_grpc.lab.sim.detection import DetectionResult, DetectionSetup
+lazy from gossip_grpc.lab.epidemics import plots
+lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
+lazy from gossip_grpc.lab.sim.detection import DetectionResult, DetectionSetup, simulate
+lazy from gossip_grpc.lab.sim.links import DEFAULT_LATENCY, Latency
 
 _MAX_PLOTTED_PHI = 40.0
 """The highest phi that is plotted. Higher values add no information."""
@@ -155,21 +154,14 @@ def detection(
     else:
         _print_table(cases)
     if plot is not None:
-        from gossip_grpc.lab.epidemics import plots  # noqa: PLC0415  # only needed for --plot
-
         plots.draw(plot, *_plot_timeline(*cases[0]))
 
 
 def _simulate_case(parameters: dict[str, Any], on_progress: Callable[[float], None]) -> DetectionResult:
-    from gossip_grpc.lab.sim.detection import simulate  # noqa: PLC0415 - not needed for help
-
     return simulate(_make_setup(parameters), parameters["seed"], on_progress)
 
 
 def _make_setup(parameters: dict[str, Any]) -> DetectionSetup:
-    from gossip_grpc.lab.sim.detection import DetectionSetup  # noqa: PLC0415 - not needed for help
-    from gossip_grpc.lab.sim.links import DEFAULT_LATENCY, Latency  # noqa: PLC0415 - likewise
-
     names = ("nodes", "crashes", "at_once", "refused", "loss", "rest", "stall_every", "threshold", "pause")
     seconds = parameters["latency"]
     return DetectionSetup(
@@ -219,8 +211,6 @@ def _format_seconds(seconds: float | None) -> str:
 
 def _plot_timeline(parameters: dict[str, Any], outcome: DetectionResult) -> tuple[str, list[Panel]]:
     """Plot phi at the monitors after the first crash, and the distribution of detection times over all crashes."""
-    from gossip_grpc.lab.epidemics.plots import Panel, Series  # noqa: PLC0415  # only needed for --plot
-
     levels = [
         Series(
             f"monitor {number + 1}",

@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -21,10 +21,9 @@ from gossip_grpc.lab.commands.simulate_series import (
     split_parameters,
     standard_error,
 )
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.epidemics.plots import Panel
-    from gossip_grpc.lab.epidemics.rumor import RumorResult
+lazy from gossip_grpc.lab.epidemics import plots, theory
+lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
+lazy from gossip_grpc.lab.epidemics.rumor import Rules, RumorResult, simulate
 
 MEASURES = ("residue", "traffic", "t_ave", "t_last")
 MAX_NODES = 10_000_000
@@ -39,8 +38,6 @@ class _RumorCase:
 
     def predict_residue(self) -> tuple[str, float] | None:
         """The formula for the residue, and its value. Only push has one."""
-        from gossip_grpc.lab.epidemics import theory  # noqa: PLC0415  # not needed for --help
-
         if self.parameters["mode"] != "push":
             return None
         if self.parameters["interest"] == "blind":
@@ -108,8 +105,6 @@ def rumor(
       gossip-grpc simulate rumor --mode push,pull -k 1,2,3 --plot residue.svg
     """
     require_packages("numpy")
-    from gossip_grpc.lab.epidemics.rumor import Rules, simulate  # noqa: PLC0415  # imports numpy, so check for it first
-
     interests = [name for name, given in (("feedback", feedback), ("blind", blind)) if given] or ["feedback"]
     untils = [name for name, given in (("counter", counter), ("coin", coin)) if given] or ["counter"]
     cases: list[_RumorCase] = []
@@ -121,8 +116,6 @@ def rumor(
             parameters = {"mode": way, "interest": interest, "until": until, "nodes": count, "k": limit}
             cases.append(_RumorCase(parameters | {"runs": runs, "seed": seed}, outcome))
     if plot is not None:
-        from gossip_grpc.lab.epidemics import plots  # noqa: PLC0415
-
         plots.draw(plot, *(_plot_timeline(cases[0]) if len(cases) == 1 else _plot_residue(cases)))
     if settings.json:
         documents = [case.as_json() for case in cases]
@@ -144,8 +137,6 @@ def rumor(
 
 def _plot_timeline(case: _RumorCase) -> tuple[str, list[Panel]]:
     """Plot the shares of susceptible, infective and removed nodes over time."""
-    from gossip_grpc.lab.epidemics.plots import Panel, Series  # noqa: PLC0415
-
     susceptible, infective = case.outcome.susceptible, case.outcome.infective
     cycles = range(len(susceptible))
     removed = [1 - s - i for s, i in zip(susceptible, infective, strict=True)]
@@ -163,9 +154,6 @@ def _plot_timeline(case: _RumorCase) -> tuple[str, list[Panel]]:
 
 def _plot_residue(cases: list[_RumorCase]) -> tuple[str, list[Panel]]:
     """Plot residue against traffic, with each point labelled by k."""
-    from gossip_grpc.lab.epidemics import theory  # noqa: PLC0415
-    from gossip_grpc.lab.epidemics.plots import Panel, Series  # noqa: PLC0415
-
     same, varying = split_parameters(case.parameters for case in cases)
     apart = [name for name in varying if name != "k"]
     groups: dict[str, list[_RumorCase]] = {}

@@ -2,17 +2,15 @@
 
 import math
 from collections.abc import Callable, Iterable, Sequence
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
+lazy import numpy as np
+lazy from numpy.typing import NDArray
 
 from gossip_grpc.cli.base import CaseInsensitiveChoice
 from gossip_grpc.common import parsing
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange
-
-if TYPE_CHECKING:
-    import numpy as np
-    from numpy.typing import NDArray
 
 
 def _list_parser(one: click.ParamType[Any]) -> Callable[[click.Context, click.Parameter, str], list[Any]]:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from itertools import product
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -22,10 +22,10 @@ from gossip_grpc.lab.commands.simulate_series import (
     split_parameters,
     standard_error,
 )
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.epidemics.plots import Panel, Series
-    from gossip_grpc.lab.epidemics.spread import SpreadResult, SpreadSetup
+lazy from gossip_grpc.lab.epidemics import plots
+lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
+lazy from gossip_grpc.lab.epidemics.spread import SpreadResult, SpreadSetup, simulate
+lazy from gossip_grpc.lab.epidemics.topology import InvalidTopologyError, PartnerKind, Topology, check_parameters
 
 TOPOLOGIES = ("complete", "ring", "grid", "random-regular", "small-world", "zones")
 SELECTORS = ("random", "round-robin", "hypercube", "zone-aware")
@@ -150,8 +150,6 @@ def spread(
     series = list(product(strategy, loss, fanout, topology, selector, nodes))
     cases = _simulate_series(series, zones, interval, runs, seed)
     if plot is not None:
-        from gossip_grpc.lab.epidemics import plots  # noqa: PLC0415  # only needed for --plot
-
         plots.draw(plot, *_choose_plot(cases))
     if settings.json:
         documents = [case.as_json() for case in cases]
@@ -164,9 +162,6 @@ def _simulate_series(
     series: list[tuple[str, float, int, str, str, int]], zones: int, intervals: list[float], runs: int, seed: int
 ) -> list[_SpreadCase]:
     # Imports numpy, so check for it first
-    from gossip_grpc.lab.epidemics.spread import SpreadSetup, simulate  # noqa: PLC0415
-    from gossip_grpc.lab.epidemics.topology import InvalidTopologyError, PartnerKind, Topology, check_parameters  # noqa: PLC0415
-
     for _, _, width, shape, kind, count in series:
         try:
             check_parameters(Topology(shape), PartnerKind(kind), count, width, zones)
@@ -269,8 +264,6 @@ def _group_cases(cases: list[_SpreadCase], varying: list[str], along: str) -> di
 
 
 def _plot_rounds(groups: dict[str, list[_SpreadCase]], along: str, axis: str) -> list[Panel]:
-    from gossip_grpc.lab.epidemics.plots import Panel  # noqa: PLC0415
-
     most = max(case.rounds for group in groups.values() for case in group)
     least = min(case.rounds for group in groups.values() for case in group)
     lines: list[Series] = []
@@ -285,8 +278,6 @@ def _plot_rounds(groups: dict[str, list[_SpreadCase]], along: str, axis: str) ->
 
 
 def _plot_load(groups: dict[str, list[_SpreadCase]]) -> list[Panel]:
-    from gossip_grpc.lab.epidemics.plots import Panel  # noqa: PLC0415
-
     lines: list[Series] = []
     for number, (name, group) in enumerate(groups.items()):
         lines += _series_with_theory(
@@ -303,8 +294,6 @@ def _series_with_theory(
     errors: Iterable[float],
     colour: int,
 ) -> list[Series]:
-    from gossip_grpc.lab.epidemics.plots import Series  # noqa: PLC0415
-
     measured = Series(
         name,
         [place(case) for case in group],
@@ -321,8 +310,6 @@ def _series_with_theory(
 
 def _plot_timeline(groups: dict[str, list[_SpreadCase]]) -> list[Panel]:
     """Plot the share of informed nodes, and the share of uninformed ones on a logarithmic scale."""
-    from gossip_grpc.lab.epidemics.plots import Panel, Series  # noqa: PLC0415
-
     know: list[Series] = []
     know_not: list[Series] = []
     for number, (name, (case,)) in enumerate(groups.items()):

@@ -2,7 +2,7 @@
 
 from dataclasses import asdict
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import click
 
@@ -10,9 +10,9 @@ from gossip_grpc.cli import show
 from gossip_grpc.cli.base import Command, SharedOptions
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange, json_option, plot_option, progress_bar, seed_option
 from gossip_grpc.lab.commands.simulate_series import number_list_option
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.epidemics.plots import Panel
+lazy from gossip_grpc.lab.epidemics import plots
+lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
+lazy from gossip_grpc.lab.sim.trees import digest_bytes, simulate
 
 MAX_NODES = 100_000
 LATENCY_JITTER = 0.1
@@ -92,8 +92,6 @@ def trees(
       gossip-grpc simulate trees --nodes 20 --loss 0.1
       gossip-grpc simulate trees --nodes 25 --latency 0.1 --rate 50
     """
-    from gossip_grpc.lab.sim.trees import digest_bytes, simulate  # noqa: PLC0415  # not needed for --help
-
     cases: list[dict[str, Any]] = []
     with progress_bar(len(nodes), "clusters") as on_progress:
         for count in nodes:
@@ -111,8 +109,6 @@ def trees(
             cases.append({"nodes": count, **asdict(result), "digest": digest_bytes(count)})
             on_progress(len(cases))
     if plot is not None:
-        from gossip_grpc.lab.epidemics import plots  # noqa: PLC0415  # only needed for --plot
-
         plots.draw(plot, "Writes on trees of links", _plot_panels(cases))
     if settings.json:
         show.as_json(cases if len(cases) > 1 else cases[0])
@@ -135,8 +131,6 @@ def trees(
 
 
 def _plot_panels(cases: list[dict[str, Any]]) -> list[Panel]:
-    from gossip_grpc.lab.epidemics.plots import Panel, Series  # noqa: PLC0415
-
     nodes = [case["nodes"] for case in cases]
     times = [
         Series(name, nodes, [case[name] for case in cases], colour=i) for i, name in enumerate(("median", "slowest"))

@@ -10,10 +10,13 @@ from collections.abc import Sequence
 from dataclasses import asdict, dataclass, field
 from hashlib import sha256
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
-if TYPE_CHECKING:
-    from matplotlib.axes import Axes
+lazy import matplotlib as mpl
+lazy from matplotlib.axes import Axes
+lazy from matplotlib.figure import Figure
+lazy from matplotlib.lines import Line2D
+lazy from matplotlib.ticker import FuncFormatter, MaxNLocator
 
 __all__ = ["Panel", "Series", "digest", "draw"]
 
@@ -110,9 +113,6 @@ def draw(path: Path, title: str, panels: Sequence[Panel], *, rows: int = 1) -> N
     Raises:
         OSError: the file cannot be written.
     """
-    import matplotlib as mpl  # noqa: PLC0415  # slow to import, and only needed here
-    from matplotlib.figure import Figure  # noqa: PLC0415
-
     kind = path.suffix.lower().lstrip(".")
     metadata = {"svg": {"Date": None, "Description": f"data {digest(title, panels)}"}, "png": {"Software": None}}[kind]
     with mpl.rc_context():
@@ -128,8 +128,6 @@ def draw(path: Path, title: str, panels: Sequence[Panel], *, rows: int = 1) -> N
 
 
 def _draw_panel(axes: Axes, panel: Panel) -> None:
-    from matplotlib.ticker import FuncFormatter, MaxNLocator  # noqa: PLC0415
-
     axes.set_xlabel(panel.x)
     axes.set_ylabel(panel.y)
     if panel.x_log:
@@ -156,8 +154,6 @@ def _draw_panel(axes: Axes, panel: Panel) -> None:
 
 def _draw_legend(axes: Axes, panel: Panel) -> None:
     """Draw the legend. A label that several series share is listed once, in grey."""
-    from matplotlib.lines import Line2D  # noqa: PLC0415
-
     found = dict(zip(*reversed(axes.get_legend_handles_labels()), strict=True))
     names = [series.label for series in panel.series if series.label]
     for name in names:

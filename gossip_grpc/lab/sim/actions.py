@@ -3,7 +3,7 @@
 from collections.abc import Callable
 from dataclasses import replace
 from random import Random
-from typing import TYPE_CHECKING, ClassVar
+from typing import ClassVar
 
 from xxhash import xxh3_64_intdigest
 
@@ -35,9 +35,9 @@ from gossip_grpc.lab.sim.schedule import (
 from gossip_grpc.lab.sim.sessions import SessionClients
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.lab.sim.world import World
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.sim.copies.workload import CopiesWorkload
+lazy from gossip_grpc.lab.sim.commits import SimulatedCommits
+lazy from gossip_grpc.lab.sim.copies import workload
+lazy from gossip_grpc.lab.sim.copies.workload import CopiesWorkload
 
 MAX_AGREE_POLLS = 1_000
 """Approximate maximum number of convergence checks for one `agree` action."""
@@ -61,8 +61,6 @@ class Simulation(World):
         self._clients = SessionClients(self)
         self.copies: CopiesWorkload | None = None
         if any(action.verb in COPY_VERBS for action in schedule.actions):
-            from gossip_grpc.lab.sim.copies import workload  # noqa: PLC0415  it imports the client, and so gRPC
-
             self.copies = workload.CopiesWorkload(self, lambda host: self.apply(Action(0.0, "leave", (host.name,))))
         has_conditions = any(action.verb in (*CONDITION_VERBS, HOLD_VERB) for action in schedule.actions)
         self.conditions = ConditionsWorkload(self) if has_conditions else None
@@ -232,8 +230,6 @@ class Simulation(World):
             host.hindered = host.paused or host.slow > 0 or host.busy > self.now
 
     def _on_disk(self, action: Action) -> None:
-        from gossip_grpc.lab.sim.commits import SimulatedCommits  # noqa: PLC0415  it imports the real storage
-
         host = self.hosts.get(action.nodes[0])
         if host is not None:
             if host.commits is None:

@@ -7,7 +7,7 @@ its own named random source, so removing one action does not change the others.
 from collections.abc import Callable
 from functools import partial
 from math import nextafter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_grpc.common.rate_limit import RateLimit
 from gossip_grpc.core.engine import Engine
@@ -40,10 +40,9 @@ from gossip_grpc.lab.sim.stats import SimulationStats
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.node.peers.links import Dial, DiscardChannels, MessageRejected, WriteFrames
 from gossip_grpc.node.peers.protocol import Exchange, Output, PeerProtocol
-
-if TYPE_CHECKING:
-    from gossip_grpc.lab.sim.sites.links import SiteLinks
-    from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp
+lazy from gossip_grpc.lab.sim.sites import calls, links, tcp
+lazy from gossip_grpc.lab.sim.sites.links import SiteLinks
+lazy from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp
 
 SEED_COUNT = 3
 """The number of seed nodes in each cluster."""
@@ -121,8 +120,6 @@ class World:
         self.connections: SimulatedConnections | SiteLinks = SimulatedConnections(*parts)
         if self.sites:
             # They read the constants of the real transport, which imports gRPC.
-            from gossip_grpc.lab.sim.sites import calls, links, tcp  # noqa: PLC0415
-
             self.tcp = tcp.SimulatedTcp(self.events, self.sites, self.hosts)
             self.exchanges = calls.SiteCalls(*parts, tcp=self.tcp)
             self.connections = links.SiteLinks(*parts, self.tcp)

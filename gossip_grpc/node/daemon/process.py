@@ -29,6 +29,7 @@ from gossip_grpc.process.config.loading import Loaded
 from gossip_grpc.process.config.node_settings import SETTINGS
 from gossip_grpc.process.runtime import logs
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
+lazy from gossip_grpc.node.embedding.spans import export_spans
 
 REPORT_INTERVAL = 5.0
 """Seconds between status reports to the supervisor, unless its watchdog needs them more often."""
@@ -254,8 +255,6 @@ def _export_traces(config: Config) -> AbstractContextManager[None]:
     """Return a context that exports traces, if tracing is enabled."""
     if config.tracing == "off":
         return nullcontext()
-    from gossip_grpc.node.embedding.spans import export_spans  # noqa: PLC0415  it needs an extra
-
     return export_spans(config.node_id)
 
 

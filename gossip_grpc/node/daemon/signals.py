@@ -2,7 +2,9 @@
 
 import signal
 from functools import cache
-from typing import TYPE_CHECKING
+lazy import asyncio
+lazy from collections.abc import Callable
+lazy from types import FrameType
 
 from gossip_grpc.common.platforms.signals import (
     HANGUP_SIGNALS,
@@ -11,11 +13,6 @@ from gossip_grpc.common.platforms.signals import (
     add_loop_handler,
     remove_loop_handler,
 )
-
-if TYPE_CHECKING:
-    import asyncio
-    from collections.abc import Callable
-    from types import FrameType
 
 
 class Signals:

@@ -19,6 +19,8 @@ from gossip_grpc.process.config import load
 from gossip_grpc.process.config.loading import check_default_directory
 from gossip_grpc.process.config.node_settings import SETTINGS, Switch, defaults
 from gossip_grpc.process.config.rules import AddressList, Choice, NameList, PrefixList, Tags, expand_home
+lazy from gossip_grpc.node.daemon.process import run
+lazy from gossip_grpc.process.runtime import logs
 
 CONFIG_ERROR_EXIT_CODE = 2
 """The exit code for an invalid configuration."""
@@ -68,15 +70,11 @@ def start(file: str | None = None, **flags: object) -> int:
     except ConfigError as error:
         return report_config_errors(str(error), log_format({**flags, "file": file}))
     # This imports gRPC, which is slow, so validate the configuration first.
-    from gossip_grpc.node.daemon.process import run  # noqa: PLC0415
-
     return run(loaded, read, capture_signals())
 
 
 def report_config_errors(errors: str, form: str) -> int:
     """Print one line for each configuration error in the given log format, and return the exit code."""
-    from gossip_grpc.process.runtime import logs  # noqa: PLC0415  # keeps --help fast
-
     for line in errors.splitlines():
         print(logs.format_start_error(line, form), file=sys.stderr)  # noqa: T201  logging is not set up yet
     return CONFIG_ERROR_EXIT_CODE

@@ -20,6 +20,7 @@ from urllib.parse import quote, urlsplit
 import grpc.aio
 from google.protobuf.duration_pb2 import Duration
 from grpc_health.v1 import health_pb2, health_pb2_grpc
+lazy import h11
 
 from gossip_grpc.common.instance_lists import UNCHECKED
 from gossip_grpc.common.parsing import CONTROLS, is_loopback
@@ -301,8 +302,6 @@ async def _probe_tcp(host: str, port: int) -> None:
 
 
 async def _probe_http(host: str, port: int, name: str, path: str, *, is_secure: bool) -> None:
-    import h11  # noqa: PLC0415  few nodes need it
-
     reader, writer = await _open_connection(host, port, tls_name=name if is_secure else None)
     try:
         protocol = h11.Connection(h11.CLIENT)

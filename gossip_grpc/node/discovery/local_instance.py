@@ -3,15 +3,13 @@
 import math
 from dataclasses import dataclass
 from enum import Enum, auto
-from typing import TYPE_CHECKING, NamedTuple, cast
+from typing import NamedTuple, cast
 
 from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import instances, merge
 from gossip_grpc.node.discovery.labels import with_tags_of
-
-if TYPE_CHECKING:
-    from gossip_grpc.node.discovery.checks import CheckPlan
+lazy from gossip_grpc.node.discovery.checks import CheckPlan
 
 TTL_CLAIM, RECONNECT_CLAIM = "time to live", "reconnect"
 """Holders that are not calls: an instance's TTL, which is infinite for a permanent registration, and the grace

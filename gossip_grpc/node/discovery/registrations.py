@@ -27,7 +27,7 @@ import math
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from typing import TYPE_CHECKING, Protocol, cast
+from typing import Protocol, cast
 
 from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
 from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX, key_at_node, key_of_fence
@@ -59,9 +59,7 @@ from gossip_grpc.node.discovery.local_instance import (
 )
 from gossip_grpc.node.new_features import require_upgraded_members
 from gossip_grpc.process.config import addresses
-
-if TYPE_CHECKING:
-    from gossip_grpc.node.discovery.checks import CheckPlan
+lazy from gossip_grpc.node.discovery.checks import CheckPlan
 
 MAX_INSTANCES = 10_000
 """Instances that may be registered at one node."""

@@ -6,7 +6,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
 from importlib.metadata import entry_points
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc
 
@@ -21,9 +21,7 @@ from gossip_grpc.process.runtime.tracing import (
     trace_headers,
 )
 from gossip_grpc.version import __version__
-
-if TYPE_CHECKING:
-    from gossip_grpc.node.wire.links import Stamp
+lazy from gossip_grpc.node.wire.links import Stamp
 
 _PROTOCOLS = {"grpc": "otlp_proto_grpc", "http/protobuf": "otlp_proto_http"}
 """The OTLP exporter for each value of OTEL_EXPORTER_OTLP_PROTOCOL."""

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
 
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.errors import GossipError, LocalError, ProtocolError, Reason
@@ -13,9 +12,9 @@ from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.web.calls import HttpCaller, read_body, send_error
 from gossip_grpc.node.web.http import HttpExchange
 from gossip_grpc.process.security import ClusterKeyFile
-
-if TYPE_CHECKING:
-    from gossip_grpc.client import Status
+lazy from gossip_grpc.client import AsyncClient, Status
+lazy from gossip_grpc.client import Origin as Seen
+lazy from gossip_grpc.client.transport.failures import check_member
 
 STATUS_TIMEOUT = 3.0
 """Seconds to wait for the other node."""
@@ -47,8 +46,6 @@ class ClusterComparison:
         except ProtocolError as error:
             await send_error(exchange, error)
             return
-        from gossip_grpc.client import Origin as Seen  # noqa: PLC0415 - imported only on demand
-
         store = self._node.engine.store
         has = lacks = 0
         is_partial = theirs.origins > len(theirs.coverage)  # a status lists only the most recent writers
@@ -64,9 +61,6 @@ class ClusterComparison:
 
     async def _fetch_status(self, name: str, address: str) -> Status:
         """Fetch the other node's status, authenticating with the cluster key."""
-        from gossip_grpc.client import AsyncClient  # noqa: PLC0415 - rarely needed
-        from gossip_grpc.client.transport.failures import check_member  # noqa: PLC0415
-
         path = self._node.config.cluster_key_file
         try:
             check_member(name, address)

@@ -13,7 +13,7 @@ from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Seque
 from email.utils import formatdate
 from http import HTTPStatus
 from math import inf
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import h11
 
@@ -26,9 +26,7 @@ from gossip_grpc.common.platforms.sockets import (
 from gossip_grpc.node.server.access.handshakes import HandshakeLog
 from gossip_grpc.node.web.connection_limits import find_connection_limits
 from gossip_grpc.process.config import addresses
-
-if TYPE_CHECKING:
-    from gossip_grpc.process.security.tls_sessions import TlsSession
+lazy from gossip_grpc.process.security.tls_sessions import TlsSession
 
 MAX_HEAD_BYTES = 16_384
 """The limit on a request's line and headers."""

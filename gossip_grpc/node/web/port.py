@@ -29,6 +29,7 @@ from gossip_grpc.process.config import Config, addresses
 from gossip_grpc.process.runtime.sockets import listening_socket
 from gossip_grpc.process.runtime.tasks import TaskFailures, TaskSupervisor
 from gossip_grpc.process.security.access import token_hash
+lazy from gossip_grpc.process.security.tls_sessions import TlsSessions
 
 STOP_GRACE = 0.5
 """Seconds that running calls get to finish at shutdown."""
@@ -62,8 +63,6 @@ class HttpPort:
         address, start_tls = config.http_listen, None
         self._requires_tls = certificates.http is not None
         if certificates.http is not None:
-            from gossip_grpc.process.security.tls_sessions import TlsSessions  # noqa: PLC0415  slow to import
-
             start_tls = TlsSessions(certificates.http).start_session
         self._health = health
         self._background = background

@@ -20,15 +20,14 @@ from collections.abc import Callable, Mapping, MutableMapping
 from datetime import UTC, datetime
 from functools import cache, partialmethod
 from sys import modules
-from typing import TYPE_CHECKING, Any, cast
+from typing import Any, cast
+
+lazy import structlog
+lazy from structlog.typing import FilteringBoundLogger
 
 from gossip_grpc.common.parsing import escape_controls, has_controls
 from gossip_grpc.process.runtime.log_writer import LogWriter
-
-if TYPE_CHECKING:
-    from structlog.typing import FilteringBoundLogger
-
-    from gossip_grpc.process.config.node_settings import LogFormat, LogLevel
+lazy from gossip_grpc.process.config.node_settings import LogFormat, LogLevel
 
 MAX_VALUE_LENGTH = 500
 """Maximum characters of one value."""
@@ -62,8 +61,6 @@ def configure(format: LogFormat, level: LogLevel) -> None:  # noqa: A002 - named
         format: auto selects console if stderr is a terminal, and json otherwise.
         level: the minimum level to log, also for the standard library's loggers.
     """
-    import structlog  # noqa: PLC0415  see `get_logger`
-
     if _is_json(format):
         _LineSink.render = staticmethod(_render_json)
     else:

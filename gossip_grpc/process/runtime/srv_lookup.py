@@ -5,14 +5,14 @@ import time
 from contextlib import suppress
 from io import StringIO
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, NamedTuple
+from typing import Any, NamedTuple
+
+lazy from dns.exception import DNSException
+lazy from dns.name import Name
+lazy from dns.resolver import NXDOMAIN, Answer, NoAnswer, Resolver
 
 from gossip_grpc.common.srv_names import parse_srv_name
 from gossip_grpc.process.config import addresses
-
-if TYPE_CHECKING:
-    from dns.name import Name
-    from dns.resolver import Answer, Resolver
 
 RESOLV_CONF = Path("/etc/resolv.conf")
 
@@ -47,9 +47,6 @@ def look_up_srv_ranks(address: str) -> dict[str, SrvRank]:
         OSError: no DNS server responds, or the name has no usable record.
     """
     # Imported late, because most clients have no SRV name, and the CLI must start quickly.
-    from dns.exception import DNSException  # noqa: PLC0415
-    from dns.resolver import NXDOMAIN, NoAnswer, Resolver  # noqa: PLC0415
-
     name, server = parse_srv_name(address)
     try:
         resolver = Resolver(configure=False) if server else _configure_resolver()
@@ -66,9 +63,6 @@ def look_up_srv_ranks(address: str) -> dict[str, SrvRank]:
 
 def _configure_resolver() -> Resolver:
     """Follow the C library, which skips an invalid line of `resolv.conf`, and asks 127.0.0.1 if it finds no server."""
-    from dns.exception import DNSException  # noqa: PLC0415  as above
-    from dns.resolver import Resolver  # noqa: PLC0415
-
     if os.name == "nt":  # dnspython reads the registry
         return Resolver()
     lines, fallback = [], "nameserver 127.0.0.1"
@@ -113,9 +107,6 @@ class _SrvLookup:
         return dict(sorted(found.items(), key=lambda item: (item[1].priority, item[0]))[:MAX_SRV_ADDRESSES])
 
     def _search(self, names: list[str]) -> Answer:
-        from dns.exception import DNSException  # noqa: PLC0415  as above
-        from dns.resolver import NXDOMAIN, NoAnswer  # noqa: PLC0415
-
         errors = []
         for name in names:
             try:
@@ -126,8 +117,6 @@ class _SrvLookup:
 
     def _find_hosts(self, target: Name, additional: list[Any]) -> list[str]:
         """Return a target's IP addresses. Consul sends them along with the SRV records, but other servers do not."""
-        from dns.exception import DNSException  # noqa: PLC0415  as above
-
         found = [each for each in additional if each.name == target and each.rdtype.name in ("A", "AAAA")]
         for kind in () if found else ("A", "AAAA"):
             with suppress(DNSException):  # one broken target must not hide the others

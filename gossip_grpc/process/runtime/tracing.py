@@ -10,7 +10,7 @@ Attribute names and the definition of an error follow the semantic conventions f
 import asyncio
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 import grpc.aio
 
@@ -23,8 +23,7 @@ try:
 except ModuleNotFoundError as error:
     raise ConfigError(f"tracing: {without_extra('opentelemetry-api', 'otel')}") from error
 
-if TYPE_CHECKING:
-    from opentelemetry.context import Context
+lazy from opentelemetry.context import Context
 
 PARENT, STATE = "traceparent", "tracestate"
 """The W3C headers for the caller's span and for vendor-specific state: https://www.w3.org/TR/trace-context/."""

@@ -14,16 +14,23 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import lru_cache
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Protocol
+from typing import Any, Protocol
+
+lazy from cryptography import x509
+lazy from cryptography.exceptions import UnsupportedAlgorithm
+lazy from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_pem_private_key,
+)
 
 from gossip_grpc.common import input_files
 from gossip_grpc.common.platforms.permissions import permission_bits
 from gossip_grpc.errors import ConfigError
-
-if TYPE_CHECKING:
-    from cryptography import x509
-
-    from gossip_grpc.process.security.cluster_key import Authority
+lazy from gossip_grpc.process.security import cluster_key
+lazy from gossip_grpc.process.security.cluster_key import Authority
 
 RENEW_AFTER = 86_400.0
 """Seconds after which a certificate derived from a cluster key is reissued. It is valid for a week."""
@@ -108,8 +115,6 @@ class ClusterKeyFile:
 
     def load(self) -> Credentials:
         """Derive the cluster's CAs, and issue a certificate. Raises ConfigError if the file is unusable."""
-        from gossip_grpc.process.security import cluster_key  # noqa: PLC0415  cryptography takes time to import
-
         authorities = read_keys(self.path)
         names = [cluster_key.NAME, f"{self.node_id}.{cluster_key.NAME}"] if self.node_id else []
         now = datetime.datetime.fromtimestamp(time.time(), datetime.UTC)
@@ -283,8 +288,6 @@ def read_keys(path: str) -> list[Authority]:
     Raises:
         ConfigError: the file is unusable.
     """
-    from gossip_grpc.process.security import cluster_key  # noqa: PLC0415  cryptography takes time to import
-
     text = _read_secret(path)
     try:
         found = cluster_key.parse_keys(text)
@@ -347,8 +350,6 @@ def _read_secret(path: str, errors: str = "replace") -> str:
 
 
 def _read_certificates(path: str) -> list[x509.Certificate]:
-    from cryptography import x509  # noqa: PLC0415  it takes time to import
-
     try:
         found: list[x509.Certificate] = x509.load_pem_x509_certificates(
             input_files.read_text(path, errors="replace").encode()
@@ -359,22 +360,11 @@ def _read_certificates(path: str) -> list[x509.Certificate]:
 
 
 def _as_pem(certificates: list[x509.Certificate]) -> bytes:
-    from cryptography.hazmat.primitives.serialization import Encoding  # noqa: PLC0415  it takes time to import
-
     return b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
 
 
 def _read_private_key(files: CertificateFiles, certificate: x509.Certificate) -> bytes:
     """Read the private key, check that it matches the certificate, and return it as PEM."""
-    from cryptography.exceptions import UnsupportedAlgorithm  # noqa: PLC0415  it takes time to import
-    from cryptography.hazmat.primitives.serialization import (  # noqa: PLC0415  it takes time to import
-        Encoding,
-        NoEncryption,
-        PrivateFormat,
-        PublicFormat,
-        load_pem_private_key,
-    )
-
     text = _read_secret(files.key)
     try:
         key = load_pem_private_key(text.encode(), password=None)

@@ -15,6 +15,7 @@ import grpc.aio
 
 from gossip_grpc.errors import LocalError, Reason, RemoteError
 from gossip_grpc.process.security.sources import Credentials, ReloadingCredentials
+lazy from gossip_grpc.process.security import chains
 
 Options = Sequence[tuple[str, Any]]
 """gRPC channel options."""
@@ -215,8 +216,6 @@ class TrustCheck:
 
 @cache
 def _load_chains() -> Any:
-    from gossip_grpc.process.security import chains  # noqa: PLC0415  cryptography takes time to import
-
     return chains
 
 

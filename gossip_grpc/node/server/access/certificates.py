@@ -13,6 +13,8 @@ from gossip_grpc.process.runtime.logs import get_logger
 from gossip_grpc.process.security import CertificateFiles, ClusterKeyFile, ReloadingCredentials, ReloadingValue, Source
 from gossip_grpc.process.security.access import AccessFile, AccessList
 from gossip_grpc.process.security.sources import Credentials, expires_soon, reload_together
+lazy from gossip_grpc.process.security.chains import check_authorities, list_issuer_names
+lazy from gossip_grpc.process.security.suitability import list_flaws
 
 CREDENTIALS_POLL_INTERVAL = 5.0
 """Seconds between checks for a changed cluster key, certificate or access file."""
@@ -70,8 +72,6 @@ class Certificates:
 
     def _log_flaws(self, watched: ReloadingCredentials, peer_names: tuple[str, ...]) -> None:
         """Warn of files that a reload would reject. The node starts anyway, because some callers may accept them."""
-        from gossip_grpc.process.security.suitability import list_flaws  # noqa: PLC0415  cryptography takes time to import
-
         with suppress(ValueError):  # gRPC's parser is more lenient
             for flaw in list_flaws(watched.current, peer_names):
                 self._log.warning(
@@ -136,15 +136,11 @@ class Certificates:
 
 
 def _check_authorities(path: str, credentials: Credentials) -> None:
-    from gossip_grpc.process.security.chains import check_authorities  # noqa: PLC0415  cryptography is slow to import
-
     check_authorities(credentials.authorities, path)
 
 
 def _guard_pinned_certificates(clients: ReloadingCredentials, access: ReloadingValue[AccessList]) -> None:
     """Reject a listed client that is also a trusted CA, now and at each reload of either file."""
-    from gossip_grpc.process.security.chains import list_issuer_names  # noqa: PLC0415  cryptography is slow to import
-
     newest = clients.current  # both files may change in one reload, which checks the CAs first
 
     def check_authorities(credentials: Credentials) -> None:
@@ -163,8 +159,6 @@ def _guard_pinned_certificates(clients: ReloadingCredentials, access: ReloadingV
 
 def _check_renewal(watched: ReloadingCredentials, peer_names: tuple[str, ...], renewed: Credentials) -> None:
     """Reject new flaws only, because this node's callers evidently accept those of the current certificate."""
-    from gossip_grpc.process.security.suitability import list_flaws  # noqa: PLC0415  cryptography takes time to import
-
     known = set(list_flaws(watched.current, peer_names))
     if flaws := [flaw for flaw in list_flaws(renewed, peer_names) if flaw not in known]:
         raise ConfigError(f"the certificate {', and '.join(flaws)}")

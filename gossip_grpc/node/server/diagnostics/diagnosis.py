@@ -9,6 +9,7 @@ import sqlite3
 import sys
 import traceback
 from collections.abc import Iterator
+lazy from importlib import metadata
 
 from google.protobuf import json_format
 from google.protobuf.message import Message
@@ -43,8 +44,6 @@ def report_files(node: RunningNode, status: Message) -> Iterator[tuple[str, str]
 
 def _versions_report() -> str:
     """List the versions of the runtime and the dependencies, by distribution name."""
-    from importlib import metadata  # noqa: PLC0415  # slow to import
-
     lines = [
         f"gossip-grpc {__version__}",
         f"python {sys.version}",

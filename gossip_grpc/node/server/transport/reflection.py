@@ -10,6 +10,8 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 # A client must not import these: grpclib has its own copy of their schema, and protobuf rejects a second one.
 from grpc_reflection.v1alpha import reflection
 
+lazy from gossip_grpc.gen.comments import COMMENTS
+
 
 class ReflectionServicer:
     """Serves ServerReflection for a listener that has the services `names`."""
@@ -41,8 +43,6 @@ class _PoolWithMethods:
 
 @cache  # bounded by the files in the pool
 def _add_comments(serialized: bytes) -> bytes:
-    from gossip_grpc.gen.comments import COMMENTS  # noqa: PLC0415  large, and few nodes are ever asked
-
     file = FileDescriptorProto.FromString(serialized)
     for line, (path, comment) in enumerate(COMMENTS.get(file.name, {}).items()):
         # A location needs a span, by which tools order the declarations.

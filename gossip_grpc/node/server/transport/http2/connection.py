@@ -6,7 +6,7 @@ import ssl
 from concurrent.futures import ThreadPoolExecutor
 from math import inf
 from time import perf_counter
-from typing import TYPE_CHECKING, Any
+from typing import Any
 
 from gossip_grpc.common.platforms.sockets import count_unacknowledged_bytes
 from gossip_grpc.errors import ProtocolError
@@ -19,9 +19,7 @@ from gossip_grpc.node.server.transport.http2.session import Session
 from gossip_grpc.process.runtime.logs import get_logger
 from gossip_grpc.process.security import ReloadingCredentials
 from gossip_grpc.process.security.tls import TrustCheck, read_chain
-
-if TYPE_CHECKING:
-    from gossip_grpc.process.security.tls_sessions import TlsSession
+lazy from gossip_grpc.process.security.tls_sessions import TlsSession
 
 PARSE_BYTES = 4 << 10
 """Input is parsed in pieces of this size, because HPACK can expand it two thousand times."""

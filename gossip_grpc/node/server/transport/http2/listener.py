@@ -5,7 +5,7 @@ import contextlib
 import socket
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Any
+from typing import Any
 from urllib.parse import quote
 
 import grpc
@@ -17,9 +17,7 @@ from gossip_grpc.node.server.transport.http2.connection import Connection, Conne
 from gossip_grpc.node.server.transport.http2.limits import read_limits
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.security import ReloadingCredentials
-
-if TYPE_CHECKING:
-    from gossip_grpc.process.security.tls_sessions import TlsSessions
+lazy from gossip_grpc.process.security.tls_sessions import TlsSessions
 
 BACKLOG = 4096
 """Connections that the kernel queues, as when a fleet fails over."""
@@ -54,8 +52,6 @@ class Http2Listener:
             ConfigError: the certificate cannot be loaded.
         """
         if certificates is not None:
-            from gossip_grpc.process.security.tls_sessions import TlsSessions  # noqa: PLC0415  slow to import
-
             self._tls = TlsSessions(certificates, is_grpc=True, mutual=mutual)
             self.group.certificates = certificates
         if addresses.is_socket(address):
