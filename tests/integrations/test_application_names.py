@@ -70,7 +70,7 @@ def test_an_application_without_routes_or_code_of_its_own_needs_a_prefix():
 def test_django_sites_differ_by_their_urls_or_their_secret_key(monkeypatch):
     def find_prefix(urls, secret):
         (settings := LazySettings()).configure(ROOT_URLCONF=urls, SECRET_KEY=secret)
-        monkeypatch.setattr("django.conf.settings", settings)
+        monkeypatch.setattr("gossip_grpc.integrations._application_names.settings", settings)
         monkeypatch.setattr("django.utils.crypto.settings", settings)
         return conf.SiteOptions({}).options["KEY_PREFIX"]
 

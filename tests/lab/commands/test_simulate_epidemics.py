@@ -13,7 +13,7 @@ from click.testing import CliRunner, Result
 from gossip_grpc.cli.root import root
 from gossip_grpc.lab.commands import simulate, simulate_rumor, simulate_spread
 from gossip_grpc.lab.commands.simulate_series import format_mean
-from gossip_grpc.lab.epidemics import rumor, spread, topology
+from gossip_grpc.lab.epidemics import rumor, topology
 from gossip_grpc.lab.epidemics.topology import Topology
 
 
@@ -213,12 +213,12 @@ def test_without_the_extra_one_line_names_it(monkeypatch: pytest.MonkeyPatch, wo
     assert not done.stdout
 
 
-@pytest.mark.parametrize(("command", "module"), [("rumor", rumor), ("spread", spread)])
-def test_an_interruption_is_quiet(monkeypatch: pytest.MonkeyPatch, command: str, module: Any) -> None:
+@pytest.mark.parametrize("command", ["rumor", "spread"])
+def test_an_interruption_is_quiet(monkeypatch: pytest.MonkeyPatch, command: str) -> None:
     def interrupted(*_: object) -> None:
         raise KeyboardInterrupt
 
-    monkeypatch.setattr(module, "simulate", interrupted)
+    monkeypatch.setattr(f"gossip_grpc.lab.commands.simulate_{command}.simulate", interrupted)
     done = run(command)
     assert done.exit_code == 130
     assert "Traceback" not in done.output

@@ -82,6 +82,6 @@ def test_a_renamed_host_does_not_start_empty_beside_its_data(tmp_path, monkeypat
         check("new", **flags)
     with pytest.raises(ConfigError, match=r"has the data of .*old.*--node-id"):
         check("new")
-    monkeypatch.setattr("gossip_grpc.node.daemon.process.run", lambda *_: pytest.fail("the node has started"))
+    monkeypatch.setattr("gossip_grpc.node.daemon.start.run", lambda *_: pytest.fail("the node has started"))
     assert start() == 2
     assert "--node-id new" in capsys.readouterr().err

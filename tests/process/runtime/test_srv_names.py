@@ -88,7 +88,7 @@ def configure_system(dns, monkeypatch, tmp_path):
         resolver.port = dns.port
         return resolver
 
-    monkeypatch.setattr("dns.resolver.Resolver", create_resolver)
+    monkeypatch.setattr("gossip_grpc.process.runtime.srv_lookup.Resolver", create_resolver)
     monkeypatch.setattr("gossip_grpc.process.runtime.srv_lookup.RESOLV_CONF", path)
     return lambda text: path.write_text(text, "latin-1")
 
