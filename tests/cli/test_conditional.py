@@ -14,7 +14,7 @@ import pytest
 from click.testing import CliRunner
 
 from gossip_grpc.cli.root import root
-from gossip_grpc.node.server.conditions import forwarding
+from gossip_grpc.node.conditions import forwarding
 from tests.support.nodes import blocking_cluster
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE

@@ -15,7 +15,7 @@ from contextlib import ExitStack
 import pytest
 
 from gossip_grpc import testing
-from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
+from gossip_grpc.node.conditions.forwarding import ConditionalWrites
 from tests.support.nodes import blocking_cluster, wait_until
 from tests.support.processes import DEADLINE
 

@@ -9,8 +9,8 @@ import pytest
 
 from gossip_grpc import AsyncClient, Client, ClusterKeyFile, Node
 from gossip_grpc.client.transport import connector, node_choice, stream_moves
+from gossip_grpc.node.fleet import heartbeats
 from gossip_grpc.node.server.access import certificates
-from gossip_grpc.node.server.fleet import heartbeats
 from gossip_grpc.process.security.access import Role, format_entry
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.client.balancer import balance

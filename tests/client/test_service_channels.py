@@ -325,7 +325,7 @@ def test_wait_for_ready_does_not_call_a_deregistered_instance(shop):
 
 
 def test_an_instance_that_an_older_node_removes_without_a_cause_is_no_last_resort(shop, monkeypatch):
-    monkeypatch.setattr("gossip_grpc.node.server.fleet.service_lists.INSTANCE_CAUSE_WITHDRAWN", 0)
+    monkeypatch.setattr("gossip_grpc.node.fleet.service_lists.INSTANCE_CAUSE_WITHDRAWN", 0)
     port = shop.add()
     with shop.client.channel("shop") as channel:
         call_until(channel, 1)

@@ -25,7 +25,7 @@ from gossip_grpc.client import (
     Origin,
 )
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, MirrorContents
-from gossip_grpc.node.server import running_node
+from gossip_grpc.node.calls import pages
 from tests.cli.test_template import content, running, until_written
 from tests.node.web.test_calls import KV, call
 from tests.support.nodes import take, until
@@ -41,7 +41,7 @@ async def test_a_page_is_a_snapshot_although_reading_it_yields(node: Node, monke
         for number in range(1, 1000):
             await node.kv.put_many(release(number))
 
-    monkeypatch.setattr(running_node, "LIST_BATCH_SIZE", 1)
+    monkeypatch.setattr(pages, "LIST_BATCH_SIZE", 1)
     await node.kv.put_many(release(0))
     writing = asyncio.create_task(write_releases())
     values = {entry.value async for entry in node.kv.list()}

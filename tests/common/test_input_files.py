@@ -106,7 +106,7 @@ ELSEWHERE = {
     "lab/commands/simulate_cluster.py": "scenarios of the package",
     "lab/demo/nodes.py": "logs of its nodes",
     "lab/demo/services.py": "a list of the package",
-    "node/embedding/bare_node.py": "ports and disks",
+    "node/bare_node.py": "ports and disks",
     "node/server/servicers/cluster.py": "a copy of the database",
     "node/storage/files.py": "the database",
     "node/storage/writer.py": "likewise",

@@ -13,7 +13,7 @@ from typing import NamedTuple
 import pytest
 
 from gossip_grpc import ClusterKeyFile, Node
-from gossip_grpc.node.server import stream_checks
+from gossip_grpc.node.calls import stream_checks
 from gossip_grpc.node.server.access import certificates
 from gossip_grpc.process.security import Credentials, tls
 from gossip_grpc.process.security.access import Data, Role, format_entry

@@ -16,7 +16,7 @@ from gossip_grpc import Node
 from gossip_grpc.client.operations.locks import release_lock, wait_for_change
 from gossip_grpc.core.conditional_call import unknown_outcome_error
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
-from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
+from gossip_grpc.node.conditions.forwarding import ConditionalWrites
 from tests.stock_clients.contract_programs import LANGUAGES, build_program
 from tests.stock_clients.operations import expect_last, open_streams
 from tests.stock_clients.shops import ROOT

@@ -6,10 +6,9 @@ import pkgutil
 import random
 from importlib import import_module
 
-PACKAGES = (
-    "client",
-    *(f"node.{name}" for name in ("discovery", "embedding", "peers", "queries", "server", "watch", "web")),
-)
+_NODE_PACKAGES = "calls conditions copies discovery embedding fleet history peers queries server watch web"
+
+PACKAGES = ("client", *(f"node.{name}" for name in _NODE_PACKAGES.split()))
 """The packages that keep their own objects in sets. The core has no such sets, or the simulator would not repeat."""
 
 _entropy = random.Random()

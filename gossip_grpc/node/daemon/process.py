@@ -20,16 +20,16 @@ from typing import Any
 from gossip_grpc.common.platforms.file_limit import current_file_limit, is_short_of_files, raise_file_limit
 from gossip_grpc.common.platforms.signals import STOP_SIGNALS, USER_SIGNALS, has_terminal
 from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
+from gossip_grpc.node.bare_node import BareNode, run_loop
 from gossip_grpc.node.daemon.signals import Signals
 from gossip_grpc.node.daemon.supervisor import Supervisor
-from gossip_grpc.node.embedding.bare_node import BareNode, run_loop
 from gossip_grpc.node.server.diagnostics.health import count_members
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.config.loading import Loaded
 from gossip_grpc.process.config.node_settings import SETTINGS
 from gossip_grpc.process.runtime import logs
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
-lazy from gossip_grpc.node.embedding.spans import export_spans
+lazy from gossip_grpc.node.spans import export_spans
 
 REPORT_INTERVAL = 5.0
 """Seconds between status reports to the supervisor, unless its watchdog needs them more often."""

@@ -23,7 +23,7 @@ from gossip_grpc.core.crdt.counter.share_tables import ShareTable
 from gossip_grpc.core.model.records import Window
 from gossip_grpc.errors import GossipError, ProtocolError
 from gossip_grpc.gen.gossip.v1.common_pb2 import DURABILITY_DISK
-from gossip_grpc.node.embedding.bare_node import BareNode
+from gossip_grpc.node.bare_node import BareNode
 
 BATCH_INTERVAL = 2.0
 """Seconds between two batches of the hits that are far from their limits, and between two checks of the node."""

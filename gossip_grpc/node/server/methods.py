@@ -7,11 +7,11 @@ module does not depend on gRPC.
 
 import contextlib
 from collections import Counter
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import AsyncGenerator, AsyncIterator, Callable, Iterator, Mapping, Sequence
 from copy import copy
 from dataclasses import dataclass, replace
 from functools import partial
-from typing import Any, Protocol
+from typing import Any
 
 from google.protobuf.descriptor import MethodDescriptor, ServiceDescriptor
 from google.protobuf.message import DecodeError, Message
@@ -20,9 +20,10 @@ from google.protobuf.message_factory import GetMessageClass
 from gossip_grpc.common.responses import CLUSTER
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.node.calls.caller import Caller
+from gossip_grpc.node.calls.stream_checks import StreamCheck, StreamChecker
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, MAX_RESPONSE_BYTES, NoRoomError, Reservation
 from gossip_grpc.node.server.access.stream_limit import StreamLimit
-from gossip_grpc.node.server.stream_checks import StreamCheck, StreamChecker
 from gossip_grpc.process.config.rules import format_value
 from gossip_grpc.process.runtime.logs import get_logger
 from gossip_grpc.version import __version__
@@ -33,60 +34,8 @@ MAX_DATA_REQUEST_BYTES = 8 << 20
 MAX_QUERY_REQUEST_BYTES = 1 << 20
 """Largest request that carries no data. No valid one is larger, and decoding a million fields stalls the node."""
 
-_BEARER = "bearer "
-
-
-class Caller(Protocol):
-    """The information about a caller that handlers may use. `grpc.aio.ServicerContext` implements it."""
-
-    def peer(self) -> str:
-        """The caller's address in gRPC's format, such as `ipv4:127.0.0.1:50000`."""
-
-    def time_remaining(self) -> float | None:
-        """Seconds until the call's deadline; None without one."""
-
-    def invocation_metadata(self) -> Iterable[tuple[str, str | bytes]] | None:
-        """The call's metadata, as pairs of a lowercase name and a value."""
-
-    def auth_context(self) -> Mapping[str, Iterable[bytes]]:
-        """The caller's TLS properties under gRPC's names; empty without TLS."""
-
-
-class BatchedCaller(Caller):
-    """A caller whose transport can hold a response back, so that many writes wait for the disk in a single task.
-
-    Attributes:
-        can_hold_response: whether the transport does so for this call.
-        wait_durable: a handler may then set this instead of awaiting it. The transport awaits it, with the number of
-            waiting calls, before it sends their responses, and sends its error instead if it raises one.
-    """
-
-    can_hold_response = False
-    wait_durable: Callable[[int], Awaitable[None]] | None = None
-
-
 type Request = bytes | Message
 """A request as bytes or as a message."""
-
-
-def client_of(caller: Caller | None) -> str:
-    """Identify a caller for per-client quotas: by its token, or else by its host. Empty for in-process calls."""
-    if caller is None:
-        return ""
-    return token_of(caller) or host_of(caller)
-
-
-def host_of(caller: Caller) -> str:
-    """Return the caller's host. It identifies the client where tokens are not verified, and could be made up."""
-    return caller.peer().rpartition(":")[0]
-
-
-def token_of(caller: Caller) -> str:
-    """Return the caller's bearer token, or an empty string."""
-    for name, value in caller.invocation_metadata() or ():
-        if name == "authorization" and isinstance(value, str) and value[: len(_BEARER)].lower() == _BEARER:
-            return value[len(_BEARER) :].strip()
-    return ""
 
 
 def _check_cluster(caller: Caller, own: str) -> None:

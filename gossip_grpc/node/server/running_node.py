@@ -9,7 +9,6 @@ import asyncio
 import contextlib
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
-from operator import methodcaller
 from pathlib import Path
 from typing import Any
 
@@ -24,25 +23,25 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Author
+from gossip_grpc.node.calls.bulk_writes import BULK_REQUEST_BYTES, BulkWriteGate
+from gossip_grpc.node.calls.caller import Caller, client_of
+from gossip_grpc.node.calls.disk_monitor import DiskMonitor
+from gossip_grpc.node.calls.page_tokens import ListedData, PageStart, PageTokens
+from gossip_grpc.node.calls.pages import fill_page
+from gossip_grpc.node.calls.session_waits import SessionWaits
+from gossip_grpc.node.copies.requests import CopyRequests
+from gossip_grpc.node.copies.unconfirmed import UnconfirmedWrites
+from gossip_grpc.node.copies.waits import CopyWaits
+from gossip_grpc.node.fleet.heartbeats import ClientHeartbeats
+from gossip_grpc.node.fleet.sync_preference import SyncPreference
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.queries.asking import NodeQueries
-from gossip_grpc.node.response_budget import require_room
 from gossip_grpc.node.server.access.certificates import Certificates
 from gossip_grpc.node.server.access.rights import AccessGuard, AuditLog
-from gossip_grpc.node.server.copies.requests import CopyRequests
-from gossip_grpc.node.server.copies.unconfirmed import UnconfirmedWrites
-from gossip_grpc.node.server.copies.waits import CopyWaits
-from gossip_grpc.node.server.diagnostics.disk import DiskMonitor
 from gossip_grpc.node.server.diagnostics.memory import MemoryAccount
+from gossip_grpc.node.server.diagnostics.saturation import SaturationMonitor
 from gossip_grpc.node.server.diagnostics.vitals import Vitals
-from gossip_grpc.node.server.fairness.bulk_writes import BULK_REQUEST_BYTES, BulkWriteGate
 from gossip_grpc.node.server.fairness.clients import ClientTable
-from gossip_grpc.node.server.fleet.heartbeats import ClientHeartbeats
-from gossip_grpc.node.server.fleet.saturation import SaturationMonitor
-from gossip_grpc.node.server.fleet.sync_preference import SyncPreference
-from gossip_grpc.node.server.methods import Caller, client_of
-from gossip_grpc.node.server.page_tokens import ListedData, PageStart, PageTokens
-from gossip_grpc.node.server.session_waits import SessionWaits
 from gossip_grpc.node.storage.backups import write_snapshot
 from gossip_grpc.node.storage.journal import Journal
 from gossip_grpc.node.storage.writer import Storage
@@ -52,12 +51,6 @@ from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.watch.views import MemberEvents
 from gossip_grpc.node.wire import common
 from gossip_grpc.process.config import Config
-
-PAGE_BYTES = 1 << 20
-"""Maximum bytes of a page, unless a single item is larger."""
-
-LIST_BATCH_SIZE = 500
-"""Items that a listing reads before it yields to other tasks. Programs rely on such a page being a snapshot."""
 
 
 class RunningNode:
@@ -233,6 +226,11 @@ class RunningNode:
             self.driver.stamps.on_local_write(store.origin, last)
         return result
 
+    def identify_author(self, caller: Caller) -> Author:
+        """Describe a client for the history."""
+        identity = self.clients.find_client(caller).identity
+        return Author(credential=identity.credential.name, name=identity.name, host=identity.host)
+
     def flush_hits(self) -> None:
         """Write the embedding application's buffered increments, so that a read of the store includes them."""
         if not self.engine.hits.is_empty:
@@ -329,31 +327,3 @@ class RunningNode:
                 return await self.storage.backup()
             changes, wall_offset = store.snapshot(), store.wall_offset
             return await asyncio.to_thread(lambda: write_snapshot(self.config.cluster, changes(), wall_offset))
-
-
-async def fill_page[K, T](
-    items: Callable[[K | None], Iterator[tuple[K, T]]],
-    last: K | None,
-    limit: int,
-    size_of: Callable[[T], int] = methodcaller("ByteSize"),
-) -> tuple[list[tuple[K, T]], K | None]:
-    """Return a page of at least one item, bounded by `limit` and `PAGE_BYTES`, and the next item's key, if any.
-
-    Other tasks run in between, and may write. An item that exists throughout appears exactly once, because items are
-    read in order.
-    """
-    page: list[tuple[K, T]] = []
-    size = 0
-    while True:
-        for number, item in enumerate(items(last), 1):
-            size += size_of(item[1])
-            if page and (len(page) == limit or size > PAGE_BYTES):
-                return page, item[0]
-            page.append(item)
-            if number == LIST_BATCH_SIZE:
-                break
-        else:
-            return page, None
-        last = page[-1][0]
-        require_room(min(size * limit // len(page), PAGE_BYTES))
-        await asyncio.sleep(0)

@@ -2,7 +2,7 @@
 
 The journal must never fail or delay a write, so all its IO runs in one thread, including opening the file. The event
 loop only appends to a bounded queue. While the file fails or hangs, the queue fills, and what does not fit is dropped
-and recorded as a *gap*. Versions, values and authors are protobuf messages, which server/history/ encodes.
+and recorded as a *gap*. Versions, values and authors are protobuf messages, which node/history/ encodes.
 
 Each of them is stored with a checksum as a last, unknown field. A further column would fail the inserts of a release
 without checksums after a rollback. The other columns are also in an index, with which SQLite compares them.

@@ -28,16 +28,11 @@ from gossip_grpc.common.responses import REASON, empty
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2
+from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.access.admission import AdmissionControl
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
-from gossip_grpc.node.server.methods import (
-    MAX_DATA_REQUEST_BYTES,
-    MethodTable,
-    RpcMethod,
-    client_of,
-    slow_consumer_error,
-)
+from gossip_grpc.node.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, slow_consumer_error
 from gossip_grpc.node.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
 from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
 from gossip_grpc.node.web import http
@@ -84,7 +79,7 @@ _TIME_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9
 
 
 class HttpCaller:
-    """The call context that servicers see for an HTTP request (see `methods.Caller`)."""
+    """The call context that servicers see for an HTTP request (see `calls.caller.Caller`)."""
 
     def __init__(self, exchange: HttpExchange, seconds: float | None = None) -> None:
         self._exchange = exchange

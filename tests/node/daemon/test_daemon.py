@@ -20,10 +20,10 @@ from gossip_grpc.cli.node import node as command_of_click
 from gossip_grpc.client import AsyncClient
 from gossip_grpc.common.platforms.file_limit import MIN_FREE_FILES, is_short_of_files
 from gossip_grpc.errors import GossipError, NotReadyError
+from gossip_grpc.node.bare_node import BareNode
 from gossip_grpc.node.daemon.process import LIVE, Exit
 from gossip_grpc.node.daemon.start import read_flags
 from gossip_grpc.node.daemon.supervisor import Supervisor
-from gossip_grpc.node.embedding.bare_node import BareNode
 from gossip_grpc.process.config.node_settings import SETTINGS
 from tests.support.nodes import config
 from tests.support.ports import free_ports

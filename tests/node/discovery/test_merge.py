@@ -12,8 +12,8 @@ from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
+from gossip_grpc.node.copies.requests import CopyRequests
 from gossip_grpc.node.discovery import fences, instances, merge, registrations
-from gossip_grpc.node.server.copies.requests import CopyRequests
 from tests.core.crdt.test_leases import A, B, C, lease, store_of
 from tests.support.callers import Caller
 from tests.support.nodes import agree, blocking_cluster, cluster, config, read_into, servicers, until, wait_until

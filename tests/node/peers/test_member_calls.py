@@ -11,10 +11,10 @@ from gossip_grpc import AsyncClient, ConditionFailedError, GossipError
 from gossip_grpc.core import conditional_call
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2, kv_pb2_grpc, peer_pb2
+from gossip_grpc.node.conditions.forwarding import ConditionalWrites
 from gossip_grpc.node.peers import member_calls
 from gossip_grpc.node.peers.channels import Channels
 from gossip_grpc.node.peers.member_calls import NotSentError, RejectedError
-from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
 from gossip_grpc.node.server.transport import relayed_calls
 from tests.sites.offices import open_offices
 from tests.support.nodes import agree, cluster, until, wait_for_links
@@ -105,7 +105,7 @@ async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypat
 async def test_unary_calls_beyond_the_limit_wait_at_the_caller(monkeypatch, held_calls):
     monkeypatch.setattr("gossip_grpc.core.replica.compatibility.times_holds", lambda _: False)
     monkeypatch.setattr(member_calls, "MAX_CALLS_IN_FLIGHT", 3)
-    monkeypatch.setattr("gossip_grpc.node.server.conditions.admission.MIN_CALLS", 100)
+    monkeypatch.setattr("gossip_grpc.node.conditions.admission.MIN_CALLS", 100)
     arrived, release = held_calls
     async with (
         cluster(2, has_voters=True) as (deciding, caller),

@@ -6,7 +6,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.embedding import bare_node as node_module
+from gossip_grpc.node import bare_node as node_module
 from gossip_grpc.node.peers import driver, routes, seeds
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.config.addresses import Address

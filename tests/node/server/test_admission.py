@@ -7,7 +7,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, Session
 from gossip_grpc.errors import LimitError
-from gossip_grpc.node.server.conditions.admission import MAX_UNCOUNTED_UPDATES, MIN_CALLS, Admission
+from gossip_grpc.node.conditions.admission import MAX_UNCOUNTED_UPDATES, MIN_CALLS, Admission
 from tests.support.nodes import agree, cluster, until
 from tests.support.timing import CALL_TIMEOUT
 
@@ -64,8 +64,8 @@ async def test_only_a_bounded_number_of_updates_of_one_key_count_as_one_call():
 
 @pytest.fixture
 def _no_spare_room(monkeypatch):
-    monkeypatch.setattr("gossip_grpc.node.server.conditions.admission.MAX_CALLS", 3)
-    monkeypatch.setattr("gossip_grpc.node.server.conditions.admission.WAIT_SHARE", 0)
+    monkeypatch.setattr("gossip_grpc.node.conditions.admission.MAX_CALLS", 3)
+    monkeypatch.setattr("gossip_grpc.node.conditions.admission.WAIT_SHARE", 0)
 
 
 @pytest.mark.usefixtures("_no_spare_room")

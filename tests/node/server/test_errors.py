@@ -35,11 +35,11 @@ from gossip_grpc.gen.gossip.v1 import (
     peer_pb2,
     query_pb2,
 )
+from gossip_grpc.node.calls import session_waits
+from gossip_grpc.node.conditions import admission
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.peers.member_calls import OutcomeUnknownError
 from gossip_grpc.node.queries.asking import MAX_ASKED_QUERIES
-from gossip_grpc.node.server import session_waits
-from gossip_grpc.node.server.conditions import admission
 from gossip_grpc.node.server.fairness.clients import MAX_QUEUED_BYTES, MAX_WAITING_CALLS
 from gossip_grpc.node.server.transport.statuses import MESSAGE_BYTES, RETRY_SECONDS, STATUS
 from gossip_grpc.node.storage import writer

@@ -17,7 +17,7 @@ from grpc_health.v1 import health_pb2, health_pb2_grpc
 
 from gossip_grpc.client import AsyncClient, KeyValueEventKind
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
-from gossip_grpc.node.embedding import bare_node
+from gossip_grpc.node import bare_node
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.server.transport import listeners
 from tests.client.balancer import balance

@@ -6,8 +6,8 @@ import random
 import pytest
 
 from gossip_grpc.client import AsyncClient
+from gossip_grpc.node.calls import pages
 from gossip_grpc.node.embedding.node import Node
-from gossip_grpc.node.server import running_node
 from tests.support.timing import IS_VIRTUAL
 from tests.virtual.network import MAX_DELAYS, network
 
@@ -31,11 +31,11 @@ async def write_for_ever(node: Node, pause: float = MAX_DELAYS[0]) -> None:
 async def test_stable_keys_are_listed_once_during_concurrent_writes(
     node: Node, page_size: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(running_node, "LIST_BATCH_SIZE", 50)
+    monkeypatch.setattr(pages, "LIST_BATCH_SIZE", 50)
     lasting = [f"{number:05}" for number in range(KEYS)]
     await node.kv.put_many((key, "v") for key in lasting)
     # No write can interrupt a page of one batch, so a slower network needs no more writes per page.
-    pause = network.max_delay if page_size < running_node.LIST_BATCH_SIZE else MAX_DELAYS[0]
+    pause = network.max_delay if page_size < pages.LIST_BATCH_SIZE else MAX_DELAYS[0]
     writing = asyncio.create_task(write_for_ever(node, pause))
     async with AsyncClient(node.client_address) as client:
         listed = [entry.key async for entry in client.kv.list(page_size=page_size)]
@@ -48,7 +48,7 @@ async def test_stable_keys_are_listed_once_during_concurrent_writes(
 async def test_stable_elements_are_listed_once_during_concurrent_writes(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(running_node, "LIST_BATCH_SIZE", 50)
+    monkeypatch.setattr(pages, "LIST_BATCH_SIZE", 50)
     lasting = {f"{number:05}" for number in range(KEYS)}
     await node.set.add("s", *lasting)
     writing = asyncio.create_task(write_for_ever(node))
@@ -60,7 +60,7 @@ async def test_stable_elements_are_listed_once_during_concurrent_writes(
 
 
 async def test_reading_a_page_yields_to_other_tasks(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(running_node, "LIST_BATCH_SIZE", 100)
+    monkeypatch.setattr(pages, "LIST_BATCH_SIZE", 100)
     await node.kv.put_many((f"{number:05}", "v") for number in range(2_000))
     turns = 0
 

@@ -11,8 +11,8 @@ import pytest
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.gen.gossip.v1 import counter_pb2, discovery_pb2, event_pb2, kv_pb2, pipeline_pb2, set_pb2
 from gossip_grpc.node import response_budget
+from gossip_grpc.node.calls import entry_pages, pages
 from gossip_grpc.node.response_budget import Reservation, ResponseBudget
-from gossip_grpc.node.server import entry_pages, running_node
 from gossip_grpc.node.server.fairness.slow_readers import SlowReaders
 from gossip_grpc.node.server.transport import handlers
 from gossip_grpc.node.server.transport.http2 import connection
@@ -279,12 +279,12 @@ async def test_a_page_takes_its_room_before_other_tasks_run_while_it_is_half_bui
     def list_items(last):
         return ((number, item) for number in range((last or 0) + 1, 1000))
 
-    await running_node.fill_page(list_items, None, 1000)
+    await pages.fill_page(list_items, None, 1000)
     assert peak[0] >= 100_000
     reservation.release()
     budget.add_bytes("other", BOUND)
     with pytest.raises(response_budget.NoRoomError):
-        await running_node.fill_page(list_items, None, 1000)
+        await pages.fill_page(list_items, None, 1000)
 
 
 async def test_a_listing_that_finds_no_room_stops_before_its_page_is_complete(engine, node, monkeypatch):  # noqa: F811

@@ -45,8 +45,8 @@ from gossip_grpc.gen.gossip.v1 import (
     kv_pb2_grpc,
     set_pb2,
 )
+from gossip_grpc.node.calls import session_waits
 from gossip_grpc.node.embedding.node import Node
-from gossip_grpc.node.server import session_waits
 from gossip_grpc.node.server.transport import listeners
 from gossip_grpc.node.watch import key_log
 from gossip_grpc.node.watch import log as watching

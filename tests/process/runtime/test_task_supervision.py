@@ -14,8 +14,8 @@ from typing import Any, cast
 import pytest
 
 from gossip_grpc import Config, Node
+from gossip_grpc.node import bare_node as node_module
 from gossip_grpc.node.daemon import process
-from gossip_grpc.node.embedding import bare_node as node_module
 from gossip_grpc.process.config.loading import Loaded
 from gossip_grpc.process.runtime import logs
 from gossip_grpc.process.runtime.tasks import TaskSupervisor

@@ -30,7 +30,7 @@ PATIENT = (
     sys.executable,
     "-c",
     (
-        "import sys; from gossip_grpc import cli; import gossip_grpc.node.embedding.spans as tracing; "
+        "import sys; from gossip_grpc import cli; import gossip_grpc.node.spans as tracing; "
         f"tracing.SPAN_FLUSH_TIMEOUT = {DEADLINE}; del sys.argv[:3]; cli.main()"
     ),
 )

@@ -435,7 +435,7 @@ async def test_a_watch_resumes_once_its_token_is_valid_again(
 ) -> None:
     monkeypatch.setattr(node_certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
     monkeypatch.setattr("gossip_grpc.client.transport.connector.CREDENTIALS_POLL_INTERVAL", 0.0)
-    monkeypatch.setattr("gossip_grpc.node.server.stream_checks.IDLE_CHECK_INTERVAL", 3600)  # the changes below end it
+    monkeypatch.setattr("gossip_grpc.node.calls.stream_checks.IDLE_CHECK_INTERVAL", 3600)  # the changes below end it
     token = tmp_path / "token"
     token.touch(0o600)
     token.write_text(TOKENS[Role.READ])

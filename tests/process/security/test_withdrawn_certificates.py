@@ -14,7 +14,7 @@ from cryptography import x509
 
 from gossip_grpc import ConfigError, Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, peer_pb2, peer_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
-from gossip_grpc.node.server import stream_checks
+from gossip_grpc.node.calls import stream_checks
 from gossip_grpc.node.server.access import certificates
 from gossip_grpc.node.wire.links import PROTOCOL_VERSION
 from gossip_grpc.process.security import chains, tls

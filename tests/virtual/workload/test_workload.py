@@ -9,7 +9,7 @@ from threading import Event
 import pytest
 
 from gossip_grpc.core.copies.waits import Durability
-from gossip_grpc.node.server.copies.requests import CopyRequests
+from gossip_grpc.node.copies.requests import CopyRequests
 from tests.support.nodes import wait_until
 from tests.support.ports import free_ports
 from tests.support.settling import is_settled

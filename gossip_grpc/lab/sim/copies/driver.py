@@ -1,4 +1,4 @@
-"""Runs the state machines of core/copies/ in a simulated process. It takes the place of node/server/copies/.
+"""Runs the state machines of core/copies/ in a simulated process. It takes the place of node/copies/.
 
 A query travels directly between two hosts, with the latency and loss of their link. Relays are not modelled.
 """

@@ -12,8 +12,8 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
+from gossip_grpc.node.calls.caller import host_of
 from gossip_grpc.node.server.diagnostics.majority import describe_lost_votes
-from gossip_grpc.node.server.methods import host_of
 from gossip_grpc.node.server.running_node import RunningNode
 
 MAX_WATCHERS = 10_000

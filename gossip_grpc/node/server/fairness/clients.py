@@ -19,13 +19,13 @@ from urllib.parse import unquote
 
 from gossip_grpc.common.client_names import CLIENT, parse_client, printable
 from gossip_grpc.errors import LimitError, ProtocolError, Reason
+from gossip_grpc.node.calls.caller import Caller
 from gossip_grpc.node.response_budget import ResponseBudget
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES
 from gossip_grpc.node.server.access.callers import forwarded_address
 from gossip_grpc.node.server.access.rights import AccessGuard, AuditLog, Credential
 from gossip_grpc.node.server.fairness.fair_queue import FairQueue, Flow
 from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls
-from gossip_grpc.node.server.methods import Caller
 
 MAX_QUEUED_BYTES = 256 << 20
 """A call finds no room if the open calls of its lane, of its client and of the node add up to this many bytes.

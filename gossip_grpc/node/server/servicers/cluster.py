@@ -25,10 +25,12 @@ from gossip_grpc.gen.gossip.v1 import (
     cluster_pb2_grpc,
     common_pb2,
 )
+from gossip_grpc.node.calls.caller import client_of
+from gossip_grpc.node.calls.pages import PAGE_BYTES
+from gossip_grpc.node.copies.unconfirmed import encode_unconfirmed
 from gossip_grpc.node.peers.new_seeds import MAX_NEW_SEEDS, join_seeds
 from gossip_grpc.node.peers.pings import ping, ping_timeout
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
-from gossip_grpc.node.server.copies.unconfirmed import encode_unconfirmed
 from gossip_grpc.node.server.diagnostics import diagnosis
 from gossip_grpc.node.server.diagnostics.conditions import (
     has_linearizable_conditions,
@@ -38,8 +40,7 @@ from gossip_grpc.node.server.diagnostics.health import count_members, health_of
 from gossip_grpc.node.server.diagnostics.majority import describe_majority_problem
 from gossip_grpc.node.server.diagnostics.problems import list_problems
 from gossip_grpc.node.server.fairness.listing import list_clients
-from gossip_grpc.node.server.methods import client_of
-from gossip_grpc.node.server.running_node import PAGE_BYTES, RunningNode
+from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.storage.retirement import mark_retired
 from gossip_grpc.node.storage.schema import DISK_FORMAT
 from gossip_grpc.node.wire import common, digests, members

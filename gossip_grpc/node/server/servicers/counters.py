@@ -14,7 +14,7 @@ from gossip_grpc.core.writing.hit_buffer import FLUSH_INTERVAL, MAX_BUFFERED_KEY
 from gossip_grpc.errors import LimitError, LocalError
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2_grpc
 from gossip_grpc.gen.gossip.v1 import counter_pb2 as pb
-from gossip_grpc.node.server.page_tokens import ListedData
+from gossip_grpc.node.calls.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.limiters import LimiterCalls
 from gossip_grpc.node.server.servicers.removals import write_batch_removal, write_removal

@@ -29,15 +29,16 @@ from gossip_grpc.gen.gossip.v1 import (
     set_pb2,
     set_pb2_grpc,
 )
+from gossip_grpc.node.calls.caller import client_of
+from gossip_grpc.node.calls.entry_pages import read_entry_page
+from gossip_grpc.node.calls.page_tokens import ListedData
+from gossip_grpc.node.calls.pages import LIST_BATCH_SIZE, fill_page
+from gossip_grpc.node.conditions.forwarding import ConditionalWrites
+from gossip_grpc.node.conditions.messages import check_read_keys, encode_entries
+from gossip_grpc.node.history.recorder import HistoryRecorder
 from gossip_grpc.node.new_features import require_upgraded_members
 from gossip_grpc.node.peers.protocol import check_size
-from gossip_grpc.node.server.conditions.forwarding import ConditionalWrites
-from gossip_grpc.node.server.conditions.messages import check_read_keys, encode_entries
-from gossip_grpc.node.server.entry_pages import read_entry_page
-from gossip_grpc.node.server.history.recorder import HistoryRecorder
-from gossip_grpc.node.server.methods import client_of
-from gossip_grpc.node.server.page_tokens import ListedData
-from gossip_grpc.node.server.running_node import LIST_BATCH_SIZE, RunningNode, fill_page
+from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.removals import cover_earlier_writes, write_batch_removal, write_removal
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.views import EventView, KeyValueView, SetView, iter_keys

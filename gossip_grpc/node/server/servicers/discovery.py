@@ -15,6 +15,9 @@ from gossip_grpc.core.messages import Stage
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
+from gossip_grpc.node.calls.caller import client_of
+from gossip_grpc.node.calls.page_tokens import ListedData
+from gossip_grpc.node.conditions.lock_messages import check_name
 from gossip_grpc.node.discovery import checks, completeness, instances, labels, maintenance, merge
 from gossip_grpc.node.discovery.check_urls import check_storable
 from gossip_grpc.node.discovery.default_address import own_address
@@ -22,12 +25,9 @@ from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance, Phase
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.discovery.unreachable import iter_with_unreachable
+from gossip_grpc.node.fleet.service_lists import ServiceWatches
 from gossip_grpc.node.peers.urgent import DISK_WAIT_TIMEOUT
 from gossip_grpc.node.server.access import callers
-from gossip_grpc.node.server.conditions.lock_messages import check_name
-from gossip_grpc.node.server.fleet.service_lists import ServiceWatches
-from gossip_grpc.node.server.methods import client_of
-from gossip_grpc.node.server.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.maintenance import end_maintenance, start_maintenance
 from gossip_grpc.node.wire import common

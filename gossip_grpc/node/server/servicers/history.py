@@ -19,12 +19,12 @@ from gossip_grpc.gen.gossip.v1 import history_pb2, history_pb2_grpc, peer_histor
 from gossip_grpc.gen.gossip.v1.history_pb2 import HistorySource, Version
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadRequest as ReadRequest
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse as Page
+from gossip_grpc.node.calls.page_tokens import PageStart
+from gossip_grpc.node.history.recorder import MAX_NAMED_PREFIXES, READ_TIMEOUT, HistoryRecorder
+from gossip_grpc.node.history.versions import position_of, trim_page
 from gossip_grpc.node.peers.channels import READ_HISTORY
 from gossip_grpc.node.peers.host_probes import probe_host
 from gossip_grpc.node.peers.member_calls import MemberCallError
-from gossip_grpc.node.server.history.recorder import MAX_NAMED_PREFIXES, READ_TIMEOUT, HistoryRecorder
-from gossip_grpc.node.server.history.versions import position_of, trim_page
-from gossip_grpc.node.server.page_tokens import PageStart
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.wire import common, members
 from gossip_grpc.process.security.access import Data

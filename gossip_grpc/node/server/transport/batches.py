@@ -12,10 +12,11 @@ from collections.abc import Awaitable, Callable
 from typing import Any, NamedTuple
 
 from gossip_grpc.errors import ProtocolError
+from gossip_grpc.node.calls.caller import BatchedCaller
 from gossip_grpc.node.response_budget import Reservation
 from gossip_grpc.node.server.fairness.clients import Call
 from gossip_grpc.node.server.fairness.fair_queue import FairQueue
-from gossip_grpc.node.server.methods import BatchedCaller, MethodTable
+from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.stalls import CATCH_UP_PAUSE, StallDetector
 
 MAX_NEW_WORKERS = 100

@@ -17,11 +17,12 @@ import grpc.aio
 from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, REASON, empty
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.errors import LocalError, ProtocolError
+from gossip_grpc.node.calls.caller import Caller, client_of
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation, ResponseBudget
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, AdmissionControl
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
 from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls, kept_calls
-from gossip_grpc.node.server.methods import Caller, MethodTable, RpcMethod, client_of, serialize, slow_consumer_error
+from gossip_grpc.node.server.methods import MethodTable, RpcMethod, serialize, slow_consumer_error
 from gossip_grpc.node.server.transport.statuses import STATUS, status_of
 from gossip_grpc.process.runtime.shared_timeout import SharedTimeout
 

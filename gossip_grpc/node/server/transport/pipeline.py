@@ -14,9 +14,10 @@ from typing import Any
 
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
+from gossip_grpc.node.calls.caller import Caller
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.fairness.clients import ClientTable
-from gossip_grpc.node.server.methods import Caller, MethodTable
+from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.batches import Batch, BatchedCall, CommitWaits
 from gossip_grpc.node.server.transport.deadlines import Deadlines
 from gossip_grpc.node.server.transport.stalls import CATCH_UP_PAUSE, StallDetector

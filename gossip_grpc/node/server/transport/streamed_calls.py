@@ -8,9 +8,10 @@ from typing import Any
 
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1.peer_pb2 import CallsRequest, CallsResponse, StreamedCall
+from gossip_grpc.node.calls.caller import Caller
 from gossip_grpc.node.peers.call_streams import CallQueue
 from gossip_grpc.node.peers.channels import DECIDE, PUSH
-from gossip_grpc.node.server.methods import Caller, MethodTable
+from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.statuses import status_of
 
 MAX_OPEN_CALLS, MAX_OPEN_BYTES = 12_000, 64 << 20

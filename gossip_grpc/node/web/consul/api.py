@@ -4,9 +4,10 @@ from contextlib import closing
 from http import HTTPStatus
 
 from gossip_grpc.errors import NotReadyError, ProtocolError, Reason
+from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, AdmissionControl
-from gossip_grpc.node.server.methods import MethodTable, client_of
+from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, status_of
 from gossip_grpc.node.web.calls import CODES, HttpCaller, JsonCalls, read_body

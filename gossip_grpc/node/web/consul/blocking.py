@@ -12,8 +12,8 @@ from typing import NamedTuple
 from gossip_grpc.core.model.changes import RegisterUpdate
 from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
+from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.response_budget import NoRoomError, Reservation, require_room
-from gossip_grpc.node.server.methods import client_of
 from gossip_grpc.node.watch.feeds import Interest
 from gossip_grpc.node.watch.wakeups import fan_out_pause
 from gossip_grpc.node.web.consul.requests import ConsulRequest, parse_seconds

@@ -11,9 +11,9 @@ import pytest
 
 from gossip_grpc import AsyncClient, Node, PermissionDeniedError
 from gossip_grpc.common.client_names import format_client
+from gossip_grpc.node.server.diagnostics import saturation
 from gossip_grpc.node.server.fairness import clients, listing
 from gossip_grpc.node.server.fairness.clients import FORGET_AFTER, RATE_WINDOW, ClientTable
-from gossip_grpc.node.server.fleet import saturation
 from gossip_grpc.process.security import ClusterKeyFile
 from gossip_grpc.process.security.access import Role, format_entry, new_token
 from gossip_grpc.process.security.cluster_key import new_key

@@ -13,7 +13,7 @@ import psutil
 import pytest
 
 from gossip_grpc import AsyncClient, Node
-from gossip_grpc.node.embedding.bare_node import BareNode
+from gossip_grpc.node.bare_node import BareNode
 from gossip_grpc.node.server.access import certificates
 from gossip_grpc.process.security import ClusterKeyFile
 from gossip_grpc.process.security.cluster_key import new_key

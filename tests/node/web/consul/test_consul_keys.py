@@ -8,7 +8,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node.web.consul import requests
-from tests.node.server.test_copies import cut_off, heal
+from tests.node.copies.test_copies import cut_off, heal
 from tests.node.web.consul.calls import block, get, put, send, wait_for
 from tests.support.nodes import cluster, until
 

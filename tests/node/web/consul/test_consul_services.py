@@ -8,7 +8,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.errors import LocalError
 from gossip_grpc.node.web.consul.definitions import parse_definition
-from tests.node.server.test_copies import cut_off
+from tests.node.copies.test_copies import cut_off
 from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
 from tests.support.nodes import cluster, config, until
 

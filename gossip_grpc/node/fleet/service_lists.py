@@ -1,0 +1,422 @@
+"""Serves the watches of services. Watchers with the same request share one list, and the deltas between its versions.
+
+A lone change is sent immediately. Further changes are collected during a pause, which grows with the cost of the
+fan-out. An instance that has only moved to another node waits longer, because that happens while nodes are busiest.
+"""
+
+import asyncio
+import contextlib
+import random
+from collections.abc import AsyncGenerator, Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from functools import cached_property
+from itertools import islice
+from typing import NamedTuple, Protocol
+
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.liveness.sync_state import SyncStatus
+from gossip_grpc.core.model.changes import RegisterUpdate
+from gossip_grpc.core.model.records import Kind
+from gossip_grpc.errors import NotReadyError, Reason
+from gossip_grpc.gen.gossip.v1.common_pb2 import SyncState
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
+    INSTANCE_CAUSE_VANISHED,
+    INSTANCE_CAUSE_WITHDRAWN,
+    INSTANCE_HEALTH_MAINTENANCE,
+    DiscoveryServiceWatchRequest,
+    DiscoveryServiceWatchResponse,
+    Instance,
+)
+from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.completeness import POLL_INTERVAL, Completeness, assess_list
+from gossip_grpc.node.discovery.zone_distances import ZoneDistances
+from gossip_grpc.node.peers.driver import Driver
+from gossip_grpc.node.response_budget import finish_step, try_reserve_room
+from gossip_grpc.node.watch.feeds import Feed, Interest
+from gossip_grpc.node.watch.key_log import KeyLog
+from gossip_grpc.node.watch.quota import Watchers
+from gossip_grpc.node.watch.views import MemberEvents
+from gossip_grpc.node.watch.wakeups import Wakeups, fan_out_pause
+from gossip_grpc.process.security.access import matches_service
+
+MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
+"""Seconds between two updates of a list."""
+
+MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY = 0.003, 5.0
+"""Seconds for which a changed `node_id` is held back, for each watcher of the whole node and at most."""
+
+LOG_ENTRIES_PER_INSTANCE = 20
+"""Reading an instance from the store costs about as much as examining this many log entries."""
+
+MAX_CACHED_DELTAS = 8
+
+SHARED_LIST_SECONDS, MAX_SHARED_LIST_BYTES = 0.25, 4 << 20
+"""New watchers share a whole list for this long, by which the age of its sync state may lag, and up to this in all."""
+
+
+class WatchedNode(Protocol):
+    """What the watches of services need of `RunningNode`."""
+
+    driver: Driver
+    engine: Engine
+    keys: KeyLog
+    members: MemberEvents
+    watchers: Watchers
+
+    def encode_sync_state(self) -> SyncState:
+        """Return the sync state for a response."""
+
+
+class _Selection(NamedTuple):
+    service: str
+    tags: frozenset[str]
+    include_unhealthy: bool
+    zone: str
+    readable: tuple[str, ...]  # the prefixes of the services that the watchers may see
+
+
+class _Delta(NamedTuple):
+    """A response, and the properties that would be slow to read from it for each watcher."""
+
+    response: DiscoveryServiceWatchResponse
+    has_changes: bool  # of the list itself
+    has_withheld: bool
+    size: int
+
+
+@dataclass(eq=False)
+class _ListVersion:
+    """One state of a list.
+
+    Attributes:
+        urgent_number: the number of the last version that was more than a move between nodes.
+        tracked: the listed and the withheld instances, by the name that `iter_instances` gives. Never modified.
+        deltas: the responses that lead here, by the number of the earlier version.
+    """
+
+    number: int
+    urgent_number: int
+    tracked: dict[str, Instance]
+    sync_status: SyncStatus
+    completeness: Completeness
+    include_unhealthy: bool
+    deltas: dict[int, _Delta] = field(default_factory=dict)
+
+    @property
+    def state(self) -> tuple[SyncStatus, Completeness]:
+        """What `report_sync` reports."""
+        return self.sync_status, self.completeness
+
+    @cached_property
+    def withheld(self) -> dict[str, Instance]:
+        """The instances that maintenance keeps out of the list, as a response names them."""
+        found = () if self.include_unhealthy else self.tracked.items()
+        return {name: _as_withheld(one) for name, one in found if one.health == INSTANCE_HEALTH_MAINTENANCE}
+
+    @cached_property
+    def instances(self) -> dict[str, Instance]:
+        """The listed instances."""
+        if not self.withheld:
+            return self.tracked
+        return {name: one for name, one in self.tracked.items() if name not in self.withheld}
+
+    @cached_property
+    def size(self) -> int:
+        """The bytes of the instances."""
+        return sum(each.ByteSize() for each in (self.tracked | self.withheld).values())
+
+
+class _SharedList:
+    """Keeps the instances of one selection current, and wakes its watchers."""
+
+    def __init__(self, node: WatchedNode, selection: _Selection, feed: Feed) -> None:
+        self.watchers = 0
+        self.wakeups = Wakeups()
+        self._node = node
+        self._selection = selection
+        self._feed = feed
+        self._key_position, self._member_position = node.keys.log.number, node.members.log.number
+        self._version = _ListVersion(
+            0, 0, self._load_instances(), node.engine.sync_state.status, self._assess(), selection.include_unhealthy
+        )
+        self._announced, self._assessed_at = self._version, node.driver.now()
+        self.is_closed = False
+        self._task = node.driver.background.run("watching services", self._announce_changes, ends=True)
+        self._task.add_done_callback(self._on_task_done)
+
+    def close(self) -> None:
+        """Stop following the log."""
+        if not self.is_closed:
+            self._task.cancel()
+
+    def _on_task_done(self, _: object) -> None:
+        """End the remaining watches, because the node is stopping."""
+        self.is_closed = True
+        del self._task  # its traceback refers to this object
+        self.wakeups.wake_all()
+
+    def read_version(self) -> _ListVersion:
+        """Return the list as it is now."""
+        old, status, now = self._version, self._node.engine.sync_state.status, self._node.driver.now()
+        current, changed = self._apply_changes(old.tracked)
+        completeness = old.completeness
+        if changed or status is not old.sync_status or now >= self._assessed_at + POLL_INTERVAL / 2:
+            completeness, self._assessed_at = self._assess(), now
+        if changed or (status, completeness) != old.state:
+            are_moves = all(_is_move(old.tracked.get(name), current.get(name)) for name in changed)
+            urgent_number = old.urgent_number if are_moves and (status, completeness) == old.state else old.number + 1
+            self._version = _ListVersion(
+                old.number + 1, urgent_number, current, status, completeness, old.include_unhealthy
+            )
+        return self._version
+
+    def _assess(self) -> Completeness:
+        selection = self._selection
+
+        def is_wanted(instance: Instance) -> bool:
+            return matches_service(selection.readable, instance.service) and selection.tags.issubset(instance.tags)
+
+        return assess_list(
+            self._node.engine, selection.service, is_wanted, include_unhealthy=selection.include_unhealthy
+        )
+
+    def _apply_changes(self, old: dict[str, Instance]) -> tuple[dict[str, Instance], list[str]]:
+        """Return the current instances, and the names of those that differ from `old`."""
+        log, member_log = self._node.keys.log, self._node.members.log
+        if (
+            member_log.number != self._member_position  # a member's zone may have changed
+            or not log.can_resume(self._feed, self._key_position)
+            or self._feed.count_after(self._key_position) > LOG_ENTRIES_PER_INSTANCE * len(old)
+        ):
+            current = self._load_instances()
+            names = old.keys() | current.keys()
+        else:
+            names = {instances.name_of(key) for key in log.keys_after(self._feed, self._key_position)}
+            current = old.copy() if names else old
+            for name in names:
+                instance = instances.find_by_name(self._node.engine.store, name)
+                if instance is not None and self._is_selected(instance):
+                    current[name] = instance
+                else:
+                    current.pop(name, None)
+        self._key_position, self._member_position = log.number, member_log.number
+        return current, [name for name in names if not _is_same(old.get(name), current.get(name))]
+
+    def _load_instances(self) -> dict[str, Instance]:
+        found = instances.iter_instances(self._node.engine.store, self._selection.service)
+        return {name: instance for name, instance in found if self._is_selected(instance)}
+
+    def _is_selected(self, instance: Instance) -> bool:
+        selection = self._selection
+        has_any_health = selection.include_unhealthy or instance.health == INSTANCE_HEALTH_MAINTENANCE
+        return matches_service(selection.readable, instance.service) and instances.is_selected(
+            instance, selection.tags, include_unhealthy=has_any_health
+        )
+
+    async def _announce_changes(self) -> None:
+        log = self._node.keys.log
+        while not log.closed:
+            if self.read_version() is self._announced:
+                with contextlib.suppress(TimeoutError):
+                    async with asyncio.timeout(POLL_INTERVAL if self._version.completeness.is_incomplete else None):
+                        await log.waits.wait(self._feed)
+                continue
+            with contextlib.suppress(TimeoutError):
+                async with asyncio.timeout(min(self._node.watchers.count * MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY)):
+                    while self.read_version().urgent_number == self._announced.urgent_number:
+                        await log.waits.wait(self._feed)
+            self._announced = self._version
+            self.wakeups.wake_all()
+            # All watchers of the node count, because many lists may change at once. An instance costs half as much.
+            cost = self._node.watchers.count + len(self._version.instances) // 2
+            await asyncio.sleep(fan_out_pause(cost, MIN_PAUSE, MAX_PAUSE))
+
+
+class ServiceWatches:
+    """The service watches of one node."""
+
+    def __init__(self, node: WatchedNode, distances: ZoneDistances) -> None:
+        self._node = node
+        self._distances = distances
+        self._lists: dict[_Selection, _SharedList] = {}
+        self._whole_lists: dict[_ListVersion, list[DiscoveryServiceWatchResponse]] = {}
+        self._whole_bytes = 0
+        self._whole_state: object = None  # the sync state and the moment for which they were built
+
+    async def watch_service(
+        self, request: DiscoveryServiceWatchRequest, client: str, readable: tuple[str, ...] = ("",)
+    ) -> AsyncGenerator[DiscoveryServiceWatchResponse]:
+        """Yield the responses to a valid request, for the services whose names have a prefix in `readable`.
+
+        Raises:
+            LimitError: there are too many watchers.
+            NotReadyError: the node is stopping.
+        """
+        node, salt = self._node, random.getrandbits(32)
+        with self._join_list(request, client, readable) as shared:
+            sent = None
+            while not (shared.is_closed or node.keys.log.closed or node.engine.leaving):
+                seen, version = shared.wakeups.count, shared.read_version()
+                if not try_reserve_room(self._estimate_update(request, sent, version)):
+                    await finish_step()
+                    continue
+                for response in self._encode_update(request, sent, version, salt):
+                    yield response
+                    del response  # an idle watcher must not keep it
+                sent = version
+                await finish_step()
+                await shared.wakeups.wait_after(seen)
+        raise NotReadyError("the node is stopping; watch another one", reason=Reason.STOPPING)
+
+    @contextlib.contextmanager
+    def _join_list(
+        self, request: DiscoveryServiceWatchRequest, client: str, readable: tuple[str, ...]
+    ) -> Iterator[_SharedList]:
+        selection = _Selection(
+            request.service, frozenset(request.tags), request.include_unhealthy, request.zone, readable
+        )
+        interest = Interest(RegisterUpdate, (instances.prefix_of(request.service),))
+        with self._node.keys.track_watcher(client, interest) as feed:
+            self._node.keys.refresh(if_store_changed=True)
+            if (shared := self._lists.get(selection)) is None:
+                shared = self._lists[selection] = _SharedList(self._node, selection, feed)
+            shared.watchers += 1
+            try:
+                yield shared
+            finally:
+                shared.watchers -= 1
+                if not shared.watchers:
+                    self._lists.pop(selection).close()
+
+    def _estimate_update(
+        self, request: DiscoveryServiceWatchRequest, sent: _ListVersion | None, version: _ListVersion
+    ) -> int:
+        """Return the bytes of the largest response of `_encode_update`."""
+        if sent is not None and request.allow_deltas:
+            return min(self._find_delta(sent, version, request.zone).size, instances.MAX_RESPONSE_BYTES)
+        return min(version.size, instances.MAX_RESPONSE_BYTES)
+
+    def _encode_update(
+        self, request: DiscoveryServiceWatchRequest, sent: _ListVersion | None, version: _ListVersion, salt: int
+    ) -> Iterator[DiscoveryServiceWatchResponse]:
+        """Yield the responses that take a watcher from the list that it has to the current one."""
+        if sent is not None:
+            delta = self._find_delta(sent, version, request.zone)
+            has_sync_news = request.report_sync and version.state != sent.state
+            if not (delta.has_changes or has_sync_news or (delta.has_withheld and request.allow_deltas)):
+                return
+            if request.allow_deltas and delta.size <= instances.MAX_RESPONSE_BYTES:
+                yield delta.response
+                return
+        if request.allow_deltas:
+            yield from self._find_whole_list(version, request.zone)
+            return
+        found = instances.sort_nearest_first(version.instances.items(), self._distances.seen_from(request.zone), salt)
+        self._distances.measure_missing(found)
+        common = DiscoveryServiceWatchResponse(sync=self._node.encode_sync_state(), **version.completeness._asdict())
+        yield from _encode_parts(found, common, allow_parts=request.allow_parts)
+
+    def _find_whole_list(self, version: _ListVersion, own_zone: str) -> Iterable[DiscoveryServiceWatchResponse]:
+        """Return the parts of a list for a watcher that sorts it. After a failover, hundreds need the same."""
+        state = self._node.engine.sync_state, self._node.driver.now() // SHARED_LIST_SECONDS
+        if state != self._whole_state:
+            self._whole_lists, self._whole_bytes, self._whole_state = {}, 0, state
+        if version not in self._whole_lists:
+            sync, ranks = self._node.encode_sync_state(), self._rank_zones(version, own_zone)
+            common = DiscoveryServiceWatchResponse(sync=sync, zone_ranks=ranks, **version.completeness._asdict())
+            withheld = list(islice(version.withheld.values(), instances.MAX_RESPONSE_INSTANCES))
+            parts = _encode_parts(list(version.instances.values()), common, allow_parts=True, withheld=withheld)
+            if self._whole_bytes + version.size > MAX_SHARED_LIST_BYTES:
+                return parts
+            self._whole_lists[version] = list(parts)
+            self._whole_bytes += version.size
+        return self._whole_lists[version]
+
+    def _find_delta(self, old: _ListVersion, new: _ListVersion, own_zone: str) -> _Delta:
+        if (delta := new.deltas.get(old.number)) is None:
+            if len(new.deltas) >= MAX_CACHED_DELTAS:
+                new.deltas.clear()
+            response = DiscoveryServiceWatchResponse(
+                is_delta=True,
+                instances=[one for name, one in new.instances.items() if not _is_same(old.instances.get(name), one)],
+                removed=[
+                    new.withheld.get(name) or self._as_removed(name, one)
+                    for name, one in old.instances.items()
+                    if name not in new.instances
+                ],
+                zone_ranks=self._rank_zones(new, own_zone),
+                sync=self._node.encode_sync_state(),
+                **new.completeness._asdict(),
+            )
+            has_changes = bool(response.instances or response.removed)
+            withheld = [one for name, one in new.withheld.items() if name not in old.tracked]
+            response.removed.extend(withheld)
+            delta = new.deltas[old.number] = _Delta(response, has_changes, bool(withheld), response.ByteSize())
+        return delta
+
+    def _as_removed(self, name: str, listed: Instance) -> Instance:
+        """Return an instance that has left a list. Its cause tells a withdrawal from the effects of a restart."""
+        current = instances.find_by_name(self._node.engine.store, name)
+        if current is not None and current.cause_code == instances.UNVERIFIED:
+            return current
+        removed = Instance()
+        removed.CopyFrom(listed)
+        has_vanished = current is None and not listed.HasField("hold") and self._has_vanished_with_node(listed)
+        removed.cause_code = INSTANCE_CAUSE_VANISHED if has_vanished else INSTANCE_CAUSE_WITHDRAWN
+        return removed
+
+    def _has_vanished_with_node(self, listed: Instance) -> bool:
+        """Whether an instance is gone although nobody has deleted it, and its node is down or has restarted."""
+        store = self._node.engine.store
+        record = store.get(Kind.REGISTER, instances.key_of(listed, listed.node_id))
+        if record is not None and (not record.is_lease or store.leases.is_fenced(record)):
+            return False
+        member = store.members().get(listed.node_id)
+        return record is None or member is None or member.origin != record.origin or listed.node_id in store.leases.down
+
+    def _rank_zones(self, version: _ListVersion, own_zone: str) -> dict[str, int]:
+        by_zone = {instance.zone: instance for instance in version.instances.values()}
+        self._distances.measure_missing(by_zone.values())
+        distance = self._distances.seen_from(own_zone)
+        distances = sorted(set(map(distance, by_zone)))
+        return {zone: distances.index(distance(zone)) for zone in by_zone}
+
+
+def _as_withheld(one: Instance) -> Instance:
+    return Instance(
+        service=one.service, address=one.address, port=one.port, health=one.health, cause_code=INSTANCE_CAUSE_WITHDRAWN
+    )
+
+
+def _encode_parts(
+    found: list[Instance],
+    common: DiscoveryServiceWatchResponse,
+    *,
+    allow_parts: bool,
+    withheld: Sequence[Instance] = (),
+) -> Iterator[DiscoveryServiceWatchResponse]:
+    """Yield the parts of a list, or only its first part. Each has the fields of `common`, and the last `withheld`."""
+    offset, has_more = 0, True
+    while has_more:
+        part = instances.truncate_to_response(found[offset:])
+        omitted = len(found) - offset - len(part)
+        has_more = allow_parts and omitted > 0 and len(part) > 0  # a peer's oversized record fits in no part
+        response = DiscoveryServiceWatchResponse(instances=part, omitted=omitted, has_more=has_more, offset=offset)
+        response.MergeFrom(common)
+        response.removed.extend(() if has_more else withheld)
+        yield response
+        offset += len(part)
+
+
+def _is_same(old: Instance | None, new: Instance | None) -> bool:
+    return old is new or old == new  # decoded instances are shared, so the slow comparison is rare
+
+
+def _is_move(old: Instance | None, new: Instance | None) -> bool:
+    """Whether an instance differs only in its node."""
+    if old is None or new is None:
+        return False
+    moved = Instance()
+    moved.CopyFrom(old)
+    moved.node_id = new.node_id
+    return moved == new
