@@ -21,7 +21,7 @@ from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.gen.gossip.v1.set_pb2 import SetServiceGetRequest
 from gossip_grpc.node.daemon.process import keep_pauses_short
-from gossip_grpc.node.server.servicers.data import SetServicer
+from gossip_grpc.node.server.servicers.sets import SetServicer
 
 STEP = 500
 """Records that the benchmark writes per event-loop iteration."""

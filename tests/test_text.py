@@ -17,7 +17,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 import gossip_grpc
-from gossip_grpc.cli.base import fail
+from gossip_grpc.cli.exits import fail
 from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.errors import LocalError
 from gossip_grpc.node.server.transport.handlers import describe_failure

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import IO
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import warn
+from gossip_grpc.cli.exits import warn
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.client import Item
 from gossip_grpc.client.arguments import MIN_TTL

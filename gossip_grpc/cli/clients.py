@@ -6,7 +6,9 @@ import dataclasses
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_UNAVAILABLE, Command, SharedOptions, fail, node_options, warn, warn_about_sync
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import EXIT_UNAVAILABLE, fail, warn, warn_about_sync
+from gossip_grpc.cli.options import SharedOptions, node_options
 from gossip_grpc.errors import GossipError
 lazy from gossip_grpc.client import ClientInfo, ClientList, Member
 lazy from gossip_grpc.client.transport.failures import check_member

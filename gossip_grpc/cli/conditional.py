@@ -5,16 +5,11 @@ from typing import IO
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import (
-    DURATION,
-    EXIT_CONDITION_FAILED,
-    Command,
-    SharedOptions,
-    durability_option,
-    node_options,
-    session_option,
-)
+from gossip_grpc.cli.command_classes import Command
 from gossip_grpc.cli.editor import edit_value
+from gossip_grpc.cli.exits import EXIT_CONDITION_FAILED
+from gossip_grpc.cli.options import SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.cli.parameter_types import DURATION
 from gossip_grpc.cli.values import read_content
 from gossip_grpc.errors import ConditionFailedError
 lazy from gossip_grpc.client import Applied, Client

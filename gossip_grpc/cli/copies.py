@@ -6,16 +6,10 @@ from dataclasses import asdict, replace
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import (
-    EMPTY_ARGUMENT,
-    EXIT_UNAVAILABLE,
-    CaseInsensitiveChoice,
-    Command,
-    SharedOptions,
-    fail,
-    node_options,
-    session_option,
-)
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import EXIT_UNAVAILABLE, fail
+from gossip_grpc.cli.options import SharedOptions, node_options, session_option
+from gossip_grpc.cli.parameter_types import EMPTY_ARGUMENT, CaseInsensitiveChoice
 from gossip_grpc.cli.show import format_count
 from gossip_grpc.errors import DeadlineError, SessionLostError, UnavailableError
 lazy from gossip_grpc.client import Copy, Dot, Session

@@ -6,20 +6,18 @@ from dataclasses import asdict
 import click
 
 from gossip_grpc.cli import several, show, watching
-from gossip_grpc.cli.base import (
-    DURATION,
-    EXIT_RATE_LIMITED,
-    CommandGroup,
-    DurationType,
+from gossip_grpc.cli.command_classes import CommandGroup
+from gossip_grpc.cli.exits import EXIT_RATE_LIMITED, warn
+from gossip_grpc.cli.long_running import long_running
+from gossip_grpc.cli.options import (
     SharedOptions,
     copies_option,
     durability_option,
     node_options,
     request_id_option,
     session_option,
-    warn,
 )
-from gossip_grpc.cli.long_running import long_running
+from gossip_grpc.cli.parameter_types import DURATION, DurationType
 from gossip_grpc.errors import GossipError, Reason
 lazy from gossip_grpc.client import CounterEvent
 lazy from gossip_grpc.client.operations import counters

@@ -12,7 +12,9 @@ lazy from collections.abc import Mapping
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, is_stdout_target, node_options
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import EXIT_USAGE, fail, is_stdout_target
+from gossip_grpc.cli.options import SharedOptions, node_options
 from gossip_grpc.common import paths
 from gossip_grpc.errors import GossipError
 lazy from gossip_grpc.client.transport.failures import check_member

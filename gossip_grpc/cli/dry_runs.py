@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from gossip_grpc.cli.base import fail, warn
+from gossip_grpc.cli.exits import fail, warn
 from gossip_grpc.common.prefixes import find_common_prefix
 from gossip_grpc.errors import GossipError, Reason
 lazy from gossip_grpc.client import Client, Status

@@ -9,8 +9,8 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import IO
 
-from gossip_grpc.cli.base import warn
 from gossip_grpc.cli.entry_fields import FIELDS, convert_consul_entry
+from gossip_grpc.cli.exits import warn
 from gossip_grpc.common import parsing
 from gossip_grpc.common.input_files import MAX_FILE_BYTES, describe_character
 

@@ -5,17 +5,11 @@ from typing import IO
 import click
 
 from gossip_grpc.cli import show, watching
-from gossip_grpc.cli.base import (
-    CommandGroup,
-    SharedOptions,
-    copies_option,
-    node_options,
-    request_id_option,
-    session_option,
-)
+from gossip_grpc.cli.command_classes import CommandGroup
 from gossip_grpc.cli.handlers import handle_events
 from gossip_grpc.cli.kv import session_as_json
 from gossip_grpc.cli.long_running import long_running
+from gossip_grpc.cli.options import SharedOptions, copies_option, node_options, request_id_option, session_option
 from gossip_grpc.cli.values import read_content
 lazy from gossip_grpc.client import SubscriptionEvent
 

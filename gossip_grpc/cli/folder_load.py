@@ -7,10 +7,11 @@ from pathlib import Path
 import click
 
 from gossip_grpc.cli import dry_runs, show
-from gossip_grpc.cli.base import SharedOptions, warn
 from gossip_grpc.cli.batches import MAX_APPLY_BYTES, MAX_APPLY_KEYS, split_batches
+from gossip_grpc.cli.exits import warn
 from gossip_grpc.cli.folder_keys import Folder
 from gossip_grpc.cli.load_plan import Change, LoadPlan
+from gossip_grpc.cli.options import SharedOptions
 from gossip_grpc.cli.synced_node import connect_to_synced_node
 from gossip_grpc.cli.values import count_bytes
 from gossip_grpc.client.operations.kv import delete_entries

@@ -7,7 +7,7 @@ from collections.abc import Mapping, Sequence
 from contextlib import suppress
 from math import inf
 
-from gossip_grpc.cli.base import warn
+from gossip_grpc.cli.exits import warn
 from gossip_grpc.common.platforms import children
 from gossip_grpc.common.platforms.file_limit import inherited_file_limit
 from gossip_grpc.common.platforms.process_tree import ProcessTree

@@ -14,17 +14,11 @@ from typing import Any
 
 import click
 
-from gossip_grpc.cli.base import (
-    EMPTY_ARGUMENT,
-    WAIT_DURATION,
-    CaseInsensitiveChoice,
-    Command,
-    SharedOptions,
-    combine_options,
-    node_options,
-    warn,
-)
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import warn
 from gossip_grpc.cli.long_running import handle_signal, system_service
+from gossip_grpc.cli.options import SharedOptions, combine_options, node_options
+from gossip_grpc.cli.parameter_types import EMPTY_ARGUMENT, WAIT_DURATION, CaseInsensitiveChoice
 from gossip_grpc.common.platforms.file_limit import inherited_file_limit
 from gossip_grpc.common.platforms.signals import TERMINATE_SIGNALS
 from gossip_grpc.errors import DeadlineError, GossipError, UnavailableError

@@ -11,7 +11,8 @@ from pathlib import Path
 
 import click
 
-from gossip_grpc.cli.base import DURATION, CommandGroup
+from gossip_grpc.cli.command_classes import CommandGroup
+from gossip_grpc.cli.parameter_types import DURATION
 from gossip_grpc.common.platforms.permissions import restrict_to_owner
 lazy from gossip_grpc.process.security.cluster_key import new_key
 lazy from gossip_grpc.process.security.sources import read_keys

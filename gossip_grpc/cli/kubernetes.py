@@ -12,7 +12,7 @@ from typing import Any
 import click
 lazy from cryptography import x509
 
-from gossip_grpc.cli.base import EXIT_USAGE, fail, warn
+from gossip_grpc.cli.exits import EXIT_USAGE, fail, warn
 from gossip_grpc.cli.termination import on_termination
 from gossip_grpc.common.platforms.environment import received_environment
 lazy from gossip_grpc.process.security import cluster_key

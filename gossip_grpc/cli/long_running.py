@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, redirect_stderr
 from typing import TextIO, cast
 
-from gossip_grpc.cli.base import warn
+from gossip_grpc.cli.exits import warn
 from gossip_grpc.common.platforms.file_limit import is_short_of_files, raise_file_limit
 from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, USER_SIGNALS, has_terminal
 from gossip_grpc.node.daemon.supervisor import Supervisor

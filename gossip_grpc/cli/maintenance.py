@@ -8,16 +8,9 @@ from typing import Any
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import (
-    EXIT_NOT_FOUND,
-    CommandGroup,
-    SharedOptions,
-    copies_option,
-    fail,
-    node_options,
-    session_option,
-    warn,
-)
+from gossip_grpc.cli.command_classes import CommandGroup
+from gossip_grpc.cli.exits import EXIT_NOT_FOUND, fail, warn
+from gossip_grpc.cli.options import SharedOptions, copies_option, node_options, session_option
 lazy from gossip_grpc.client import Maintenance
 
 

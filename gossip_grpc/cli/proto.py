@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from gossip_grpc.cli.base import Command
+from gossip_grpc.cli.command_classes import Command
 from gossip_grpc.common import paths
 
 _PACKAGE = Path(__file__).parents[1]

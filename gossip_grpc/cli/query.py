@@ -9,7 +9,8 @@ from typing import IO
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_INCOMPLETE, CommandGroup, SharedOptions, node_options, warn
+from gossip_grpc.cli.command_classes import CommandGroup
+from gossip_grpc.cli.exits import EXIT_INCOMPLETE, warn
 from gossip_grpc.cli.handlers import (
     HandlerCommand,
     command_argument,
@@ -18,6 +19,7 @@ from gossip_grpc.cli.handlers import (
     retry_option,
     tag_option,
 )
+from gossip_grpc.cli.options import SharedOptions, node_options
 from gossip_grpc.cli.values import read_content
 from gossip_grpc.common.parsing import escape_controls, split_list
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES

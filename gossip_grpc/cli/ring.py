@@ -5,16 +5,11 @@ from dataclasses import asdict
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import (
-    DURATION,
-    EXIT_NOT_FOUND,
-    CommandGroup,
-    SharedOptions,
-    combine_options,
-    fail,
-    node_options,
-)
+from gossip_grpc.cli.command_classes import CommandGroup
+from gossip_grpc.cli.exits import EXIT_NOT_FOUND, fail
 from gossip_grpc.cli.handlers import parse_tag_pairs
+from gossip_grpc.cli.options import SharedOptions, combine_options, node_options
+from gossip_grpc.cli.parameter_types import DURATION
 lazy from gossip_grpc.ring import Ring
 
 _ring_options = combine_options(

@@ -6,16 +6,11 @@ from itertools import chain
 import click
 
 from gossip_grpc.cli import several, show, watching
-from gossip_grpc.cli.base import (
-    DURATION,
-    EXIT_NOT_FOUND,
-    CommandGroup,
-    SharedOptions,
-    durability_option,
-    node_options,
-    session_option,
-)
+from gossip_grpc.cli.command_classes import CommandGroup
+from gossip_grpc.cli.exits import EXIT_NOT_FOUND
 from gossip_grpc.cli.long_running import long_running
+from gossip_grpc.cli.options import SharedOptions, durability_option, node_options, session_option
+from gossip_grpc.cli.parameter_types import DURATION
 lazy from gossip_grpc.client import Client, SetEvent
 lazy from gossip_grpc.client.methods import listing_method
 lazy from gossip_grpc.client.operations.sets import list_elements, list_hidden_elements, list_hidden_sets

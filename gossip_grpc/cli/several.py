@@ -9,7 +9,8 @@ lazy from concurrent.futures import ThreadPoolExecutor
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_USAGE, combine_options, fail, warn
+from gossip_grpc.cli.exits import EXIT_USAGE, fail, warn
+from gossip_grpc.cli.options import combine_options
 from gossip_grpc.errors import GossipError
 
 _MAX_EXAMPLE_KEYS = 3

@@ -6,7 +6,8 @@ from dataclasses import replace
 
 import click
 
-from gossip_grpc.cli.base import EXIT_UNAVAILABLE, SharedOptions, fail
+from gossip_grpc.cli.exits import EXIT_UNAVAILABLE, fail
+from gossip_grpc.cli.options import SharedOptions
 from gossip_grpc.errors import GossipError
 lazy from gossip_grpc.cli.command_runner import CommandRunner
 lazy from gossip_grpc.client.operations.cluster import get_status

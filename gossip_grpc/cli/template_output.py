@@ -7,7 +7,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from pathlib import Path
 
-from gossip_grpc.cli.base import warn
+from gossip_grpc.cli.exits import warn
 from gossip_grpc.cli.template_rendering import TemplateError
 from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.children import split_command

@@ -8,7 +8,8 @@ from typing import Any
 
 import click
 
-from gossip_grpc.cli.base import DURATION, warn
+from gossip_grpc.cli.exits import warn
+from gossip_grpc.cli.parameter_types import DURATION
 from gossip_grpc.common import parsing
 
 _COMPACT_DATE = re.compile(r"(19|20)\d\d(0[1-9]|1[0-2])[0-3]\d|([0-3][1-9]|[1-3]0){2}(19|20)\d\d")

@@ -9,18 +9,12 @@ from pathlib import Path
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import (
-    EXIT_NOT_FOUND,
-    CaseInsensitiveChoice,
-    CommandGroup,
-    SharedOptions,
-    combine_options,
-    fail,
-    output_option,
-    warn,
-)
+from gossip_grpc.cli.command_classes import CommandGroup
+from gossip_grpc.cli.exits import EXIT_NOT_FOUND, fail, warn
 from gossip_grpc.cli.key import print_secret
 from gossip_grpc.cli.kubernetes import KubernetesRelease
+from gossip_grpc.cli.options import SharedOptions, combine_options, output_option
+from gossip_grpc.cli.parameter_types import CaseInsensitiveChoice
 from gossip_grpc.cli.times import format_time
 from gossip_grpc.common import input_files, paths
 from gossip_grpc.common.platforms.files import sync_path

@@ -9,7 +9,7 @@ from typing import Protocol
 import click
 
 from gossip_grpc.cli import show, times
-from gossip_grpc.cli.base import combine_options
+from gossip_grpc.cli.options import combine_options
 from gossip_grpc.common.parsing import escape_json_controls
 from gossip_grpc.errors import GossipError
 lazy from gossip_grpc.client import Dot, SyncState

@@ -12,8 +12,10 @@ from typing import Any
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail, node_options
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import EXIT_USAGE, fail
 from gossip_grpc.cli.long_running import system_service
+from gossip_grpc.cli.options import SharedOptions, node_options
 from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.common.platforms.signals import TERMINATE_SIGNALS, add_loop_handler
 from gossip_grpc.errors import ConfigError

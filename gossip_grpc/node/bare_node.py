@@ -51,8 +51,8 @@ from gossip_grpc.node.server.transport.statuses import code_of
 from gossip_grpc.node.storage.retirement import reject_retired
 from gossip_grpc.node.storage.writer import RecoveredState, Storage
 from gossip_grpc.node.watch.key_log import KeyLog
+from gossip_grpc.node.watch.member_view import MemberEvents
 from gossip_grpc.node.watch.quota import Watchers
-from gossip_grpc.node.watch.views import MemberEvents
 from gossip_grpc.process.config import Config, addresses
 from gossip_grpc.process.runtime.fork_safety import use_asyncio
 from gossip_grpc.process.runtime.logs import get_logger

@@ -17,7 +17,7 @@ from gossip_grpc.client.methods import async_unary_method
 from gossip_grpc.client.operations.kv import delete_entries
 from gossip_grpc.core.model.promise import Group, Promise
 from gossip_grpc.core.model.records import Kind, Origin, Record
-from gossip_grpc.node.server.servicers import data
+from gossip_grpc.node.server.servicers.keys import KeyValueServicer
 from gossip_grpc.node.storage import promises, schema
 from tests.cli.test_bulk import command
 from tests.support.nodes import config
@@ -35,13 +35,13 @@ async def back_up(node, folder):
 
 
 async def test_a_prefix_is_deleted_in_batches(monkeypatch):
-    sizes, delete_many = [], data.KeyValueServicer.DeleteMany
+    sizes, delete_many = [], KeyValueServicer.DeleteMany
 
     async def record(self, request, context):
         sizes.append(len(request.entries))
         return await delete_many(self, request, context)
 
-    monkeypatch.setattr(data.KeyValueServicer, "DeleteMany", record)
+    monkeypatch.setattr(KeyValueServicer, "DeleteMany", record)
     async with Node(config()) as node:
         await node.kv.put_many({"y": "v", **{f"x/{number}": "v" for number in range(1_500)}})
         done = await command(node, "delete", "--prefix", "x/", "--yes")

@@ -78,7 +78,7 @@ async def test_a_child_command_keeps_the_original_file_limit(node: Node, line: s
 def test_a_stalled_reader_of_stderr_does_not_block_a_service() -> None:
     program = """if True:
         import logging, os
-        from gossip_grpc.cli.base import warn
+        from gossip_grpc.cli.exits import warn
         from gossip_grpc.cli.long_running import system_service
 
         with system_service():

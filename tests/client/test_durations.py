@@ -15,7 +15,7 @@ from click.testing import CliRunner
 from gossip_grpc import AsyncClient, Client, DeadlineError, InvalidArgumentError, Node, UnavailableError
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import Check, Item
-from gossip_grpc.client.transport import pipeline
+from gossip_grpc.client.transport.pipeline import routing
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.cli.test_short_lived import command
 from tests.client.facade import CALLERS, Facade, running
@@ -90,7 +90,7 @@ async def test_a_timeout_holds_on_a_new_and_on_a_connected_client(
         client = Facade(kind(node.client_address, timeout=seconds), is_blocking=kind is Client)
         async with asyncio.timeout(DEADLINE), client as api:
             for is_connected in (False, True):
-                monkeypatch.setattr(pipeline, "MIN_CONCURRENT_CALLS", 1 if is_connected else 2)  # 1 pipelines them
+                monkeypatch.setattr(routing, "MIN_CONCURRENT_CALLS", 1 if is_connected else 2)  # 1 pipelines them
                 with suppress(*(DeadlineError, UnavailableError, TimeoutError) if seconds < 1 else ()):
                     await call(api)
                 for _ in range(4):

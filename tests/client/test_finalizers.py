@@ -12,9 +12,9 @@ from tests.support.processes import DEADLINE
 IN_STARTING_THREADS = """
 import os, sys, threading
 from gossip_grpc import Client
-from gossip_grpc.client.transport import pipeline
+from gossip_grpc.client.transport.pipeline import call_queue, routing
 
-pipeline.MIN_CONCURRENT_CALLS, pipeline.MAX_STREAM_BYTES = 1, 3_000
+routing.MIN_CONCURRENT_CALLS, call_queue.MAX_STREAM_BYTES = 1, 3_000
 client, finalized, calls = Client(sys.argv[1], timeout=180), [], 0
 
 class Garbage:

@@ -11,7 +11,7 @@ from tests.support.processes import DEADLINE
 PROGRAM = """
 import sys
 from gossip_grpc import Client
-from gossip_grpc.client.transport import pipeline
+from gossip_grpc.client.transport.pipeline import routing
 
 class Application:
     def __init__(self):
@@ -20,7 +20,7 @@ class Application:
         exec(sys.argv[1], {"client": self.client})  # a frozen thread keeps its globals from being finalized
 
     def __del__(self):
-        pipeline.MIN_CONCURRENT_CALLS = 1  # as if the call of a frozen thread were in flight
+        routing.MIN_CONCURRENT_CALLS = 1  # as if the call of a frozen thread were in flight
         self.client.kv.get("state")
         self.client.kv.put("state", "down")
         self.client.close()
@@ -47,7 +47,7 @@ threading.Thread(target=read, daemon=True).start()
 has_lock.wait()
 """
 
-PIPELINES = "from gossip_grpc.client.transport import pipeline\npipeline.MIN_CONCURRENT_CALLS = 1\n"
+PIPELINES = "from gossip_grpc.client.transport.pipeline import routing\nrouting.MIN_CONCURRENT_CALLS = 1\n"
 
 EARLIER_USES = {
     "none": "",

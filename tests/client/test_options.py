@@ -11,7 +11,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, Client, ConfigError, InvalidArgumentError, Node, UnavailableError
 from gossip_grpc.client import upload
-from gossip_grpc.client.transport import pipeline
+from gossip_grpc.client.transport.pipeline import call_queue, stream_pool
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, kv_pb2
 from gossip_grpc.process.security import cluster_key
 from tests.client.facade import Facade
@@ -100,9 +100,9 @@ async def test_the_session_of_an_upload_covers_the_writes_at_every_node(monkeypa
 async def test_the_first_burst_of_a_new_client_uses_the_pipeline(
     node: Node, addresses: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    lengthen(monkeypatch, pipeline, "STREAM_OPEN_WAIT")
-    add = create_autospec(pipeline.CallQueue.add, side_effect=pipeline.CallQueue.add)
-    monkeypatch.setattr(pipeline.CallQueue, "add", add)
+    lengthen(monkeypatch, stream_pool, "STREAM_OPEN_WAIT")
+    add = create_autospec(call_queue.CallQueue.add, side_effect=call_queue.CallQueue.add)
+    monkeypatch.setattr(call_queue.CallQueue, "add", add)
     async with AsyncClient([node.client_address, closed_port()][:addresses], shuffle=False) as client:
         await asyncio.gather(*(client.counter.add("hits") for _ in range(200)))
     assert (add.call_count, await node.counter.get("hits")) == (199, 200)

@@ -83,7 +83,7 @@ READERS = {"open", "fdopen", "read_text", "read_bytes", "File", "FileSystemLoade
 ELSEWHERE = {
     "cli/token.py": "opens the access file only to lock it",
     "cli/__init__.py": "standard streams",
-    "cli/base.py": "/dev/null",
+    "cli/exits.py": "/dev/null",
     "cli/debug.py": "the archive that it writes",
     "cli/proto.py": "the package's own schema",
     "cli/event.py": "a payload, which is sent as it is",
@@ -96,7 +96,7 @@ ELSEWHERE = {
     "cli/folder_keys.py": "values, which are sent as they are",
     "cli/template_output.py": "what it has written itself",
     "client/streaming/mirror_cache.py": "the cache file that it has written itself",
-    "client/transport/pipeline.py": "streams",
+    "client/transport/pipeline/routing.py": "streams",
     "process/security/sources.py": "hashes the bytes of a file, to notice that it was replaced",
     "node/embedding/worker_slots.py": "a lock file",
     "process/runtime/srv_lookup.py": "the system's resolv.conf",

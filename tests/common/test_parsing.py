@@ -8,8 +8,8 @@ from typing import Any
 import click
 import pytest
 
-from gossip_grpc.cli.base import DURATION, CaseInsensitiveChoice, split_list_option
 from gossip_grpc.cli.entry_fields import parse_item
+from gossip_grpc.cli.parameter_types import DURATION, CaseInsensitiveChoice, split_list_option
 from gossip_grpc.common import parsing
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.gen.gossip.v1 import kv_pb2

@@ -17,7 +17,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.errors import LocalError, Reason
-from gossip_grpc.node.server.servicers.data import KeyValueServicer
+from gossip_grpc.node.server.servicers.keys import KeyValueServicer
 from tests.support.nodes import cluster, config
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE

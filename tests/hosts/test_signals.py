@@ -52,9 +52,9 @@ async def test_a_call_may_interrupt_another_one_at_any_line(node: Node, kind: st
 HOLDS_A_CALL_LOCK = """
 import os, sys, threading, time
 from gossip_grpc import Client
-from gossip_grpc.client.transport import pipeline
+from gossip_grpc.client.transport.pipeline import routing
 
-pipeline.MIN_CONCURRENT_CALLS = 1  # so that every call uses a stream
+routing.MIN_CONCURRENT_CALLS = 1  # so that every call uses a stream
 client, places = Client(os.environ["NODE"], timeout=600), set()
 
 def interrupt_once(frame, *_):

@@ -14,7 +14,7 @@ from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.transport import forks
 from gossip_grpc.client.transport.connections import ClosedError
 from gossip_grpc.client.transport.connector import Connector
-from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE, Pipeline
+from gossip_grpc.client.transport.pipeline.blocking_pipeline import GRPC_CHANNEL_MODULE, Pipeline
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd, OnResponse
 from gossip_grpc.process.runtime.fork_safety import release_grpc
 from gossip_grpc.process.runtime.green_threads import call_in_native_thread, is_grpc_blocking

@@ -7,7 +7,8 @@ from typing import Any
 import grpc
 import grpc.aio
 
-from gossip_grpc.client.transport.pipeline import CHANNEL_CLOSED_MESSAGE, PipelineRpcError, may_hold_grpc_lock
+from gossip_grpc.client.transport.pipeline.blocking_pipeline import may_hold_grpc_lock
+from gossip_grpc.client.transport.pipeline.rpc_errors import CHANNEL_CLOSED_MESSAGE, PipelineRpcError
 
 
 class InterruptibleChannel:

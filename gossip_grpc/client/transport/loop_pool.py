@@ -13,7 +13,7 @@ import grpc
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.transport.connector import Connector
 from gossip_grpc.client.transport.failures import Failure
-from gossip_grpc.client.transport.pipeline import AsyncPipeline
+from gossip_grpc.client.transport.pipeline.async_pipeline import AsyncPipeline
 from gossip_grpc.client.transport.pool import Connection, ConnectionPool, OnEnd, OnResponse, PoolUnavailableError
 from gossip_grpc.common.responses import reading
 from gossip_grpc.process.runtime.green_threads import create_queue

@@ -11,7 +11,8 @@ from typing import Protocol
 
 import click
 
-from gossip_grpc.cli.base import Command, fail
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import fail
 from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.common.platforms.signals import HANGUP_SIGNALS, STOP_SIGNALS, add_loop_handler, remove_loop_handler
 from gossip_grpc.common.platforms.terminal import has_cursor_control

@@ -6,7 +6,7 @@ import sys
 from collections.abc import Mapping
 from pathlib import Path
 
-from gossip_grpc.cli.base import PROGRAM
+from gossip_grpc.cli.exits import PROGRAM
 from gossip_grpc.common.platforms.children import quote_argument
 lazy from gossip_grpc.lab.demo.checks import ExpectedData
 lazy from gossip_grpc.lab.demo.nodes import NodeProcesses

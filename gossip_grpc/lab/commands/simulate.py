@@ -16,7 +16,9 @@ import click
 lazy from rich.console import Console
 lazy from rich.progress import BarColumn, Progress, TextColumn, TimeRemainingColumn
 
-from gossip_grpc.cli.base import EXIT_USAGE, LazyGroup, SharedOptions, fail, output_option
+from gossip_grpc.cli.command_classes import LazyGroup
+from gossip_grpc.cli.exits import EXIT_USAGE, fail
+from gossip_grpc.cli.options import SharedOptions, output_option
 from gossip_grpc.common import paths
 from gossip_grpc.errors import without_extra
 

@@ -9,7 +9,9 @@ from typing import Any
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_USAGE, Command, SharedOptions, fail
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import EXIT_USAGE, fail
+from gossip_grpc.cli.options import SharedOptions
 from gossip_grpc.common import input_files, paths
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange, json_option, plot_option, progress_bar, seed_option
 lazy from gossip_grpc.lab.epidemics import plots

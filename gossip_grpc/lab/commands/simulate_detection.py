@@ -9,7 +9,10 @@ lazy from collections.abc import Sequence
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import EXIT_USAGE, Command, DurationType, SharedOptions, fail
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.exits import EXIT_USAGE, fail
+from gossip_grpc.cli.options import SharedOptions
+from gossip_grpc.cli.parameter_types import DurationType
 from gossip_grpc.lab.commands.simulate import json_option, plot_option, progress_bar, seed_option
 from gossip_grpc.lab.commands.simulate_series import format_label, number_list_option, offset_progress, split_parameters
 lazy from gossip_grpc.lab.epidemics import plots

@@ -8,7 +8,8 @@ from typing import Any
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import Command, SharedOptions
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.options import SharedOptions
 from gossip_grpc.core.replica.digests import Strategy
 from gossip_grpc.lab.commands.simulate import json_option, plot_option, progress_bar, require_packages, seed_option
 from gossip_grpc.lab.commands.simulate_series import (

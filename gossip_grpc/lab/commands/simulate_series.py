@@ -8,7 +8,7 @@ import click
 lazy import numpy as np
 lazy from numpy.typing import NDArray
 
-from gossip_grpc.cli.base import CaseInsensitiveChoice
+from gossip_grpc.cli.parameter_types import CaseInsensitiveChoice
 from gossip_grpc.common import parsing
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange
 

@@ -7,7 +7,8 @@ from typing import Any
 import click
 
 from gossip_grpc.cli import show
-from gossip_grpc.cli.base import Command, SharedOptions
+from gossip_grpc.cli.command_classes import Command
+from gossip_grpc.cli.options import SharedOptions
 from gossip_grpc.lab.commands.simulate import FiniteFloatRange, json_option, plot_option, progress_bar, seed_option
 from gossip_grpc.lab.commands.simulate_series import number_list_option
 lazy from gossip_grpc.lab.epidemics import plots

@@ -14,7 +14,7 @@ from gossip_grpc.node.calls.page_tokens import ListedData, PageStart, PageTokens
 from gossip_grpc.node.calls.pages import PAGE_BYTES, fill_page
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
-from gossip_grpc.node.watch.views import LAST_RESERVED
+from gossip_grpc.node.watch.key_views import LAST_RESERVED
 from gossip_grpc.node.wire.common import refill_entry
 
 _Request = kv_pb2.KeyValueServiceListRequest

@@ -34,8 +34,8 @@ from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
 from gossip_grpc.node.watch.feeds import Feed, Interest
 from gossip_grpc.node.watch.key_log import KeyLog
+from gossip_grpc.node.watch.member_view import MemberEvents
 from gossip_grpc.node.watch.quota import Watchers
-from gossip_grpc.node.watch.views import MemberEvents
 from gossip_grpc.node.watch.wakeups import Wakeups, fan_out_pause
 from gossip_grpc.process.security.access import matches_service
 

@@ -47,8 +47,8 @@ from gossip_grpc.node.storage.journal import Journal
 from gossip_grpc.node.storage.writer import Storage
 from gossip_grpc.node.watch.cursor import WatchView
 from gossip_grpc.node.watch.key_log import KeyLog
+from gossip_grpc.node.watch.member_view import MemberEvents
 from gossip_grpc.node.watch.quota import Watchers
-from gossip_grpc.node.watch.views import MemberEvents
 from gossip_grpc.node.wire import common
 from gossip_grpc.process.config import Config
 

@@ -20,7 +20,7 @@ from dnslib import DNSRecord
 from prometheus_client.parser import text_string_to_metric_families
 
 from gossip_grpc import BlockingNode, Config
-from gossip_grpc.cli.base import INTERRUPTED
+from gossip_grpc.cli.exits import INTERRUPTED
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.sites.report import SiteStatus
 from gossip_grpc.node.server.diagnostics import vitals

@@ -5,7 +5,7 @@ import pytest
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.errors import GossipError, Reason
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.node.server.servicers import data
+from gossip_grpc.node.server.servicers.keys import KeyValueServicer
 from tests.support.nodes import cluster, config, servicers, until
 from tests.support.ports import closed_port
 
@@ -76,7 +76,7 @@ async def test_it_fails_where_nothing_could_confirm_it(monkeypatch):
     async def ignore_the_field(*_):
         return kv_pb2.KeyValueServiceListResponse()
 
-    monkeypatch.setattr(data.KeyValueServicer, "List", ignore_the_field)
+    monkeypatch.setattr(KeyValueServicer, "List", ignore_the_field)
     async with cluster(1) as (node,):
         with pytest.raises(GossipError, match="upgrade it"):
             await list_keys(node)

@@ -43,7 +43,7 @@ from gossip_grpc.node.queries.asking import MAX_ASKED_QUERIES
 from gossip_grpc.node.server.fairness.clients import MAX_QUEUED_BYTES, MAX_WAITING_CALLS
 from gossip_grpc.node.server.transport.statuses import MESSAGE_BYTES, RETRY_SECONDS, STATUS
 from gossip_grpc.node.storage import writer
-from gossip_grpc.node.watch.views import MAX_MEMBER_LOG_ENTRIES
+from gossip_grpc.node.watch.member_view import MAX_MEMBER_LOG_ENTRIES
 from gossip_grpc.node.wire.links import PROTOCOL_VERSION
 from gossip_grpc.process.config import Config
 from gossip_grpc.process.security import ClusterKeyFile, tls

@@ -15,7 +15,7 @@ from gossip_grpc.errors import NotReadyError
 from gossip_grpc.gen.gossip.v1 import event_pb2
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.watch import notices
-from gossip_grpc.node.watch.views import EventView
+from gossip_grpc.node.watch.event_view import EventView
 from tests.core.crdt.test_event_gaps import publish
 from tests.node.server.test_events import Subscribed
 from tests.node.server.test_sync_reporting import get, read_until, without_seed

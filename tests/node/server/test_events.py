@@ -24,11 +24,11 @@ from gossip_grpc.core.replica.usage import BYTES_PER_RECORD
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.gen.gossip.v1 import event_pb2, event_pb2_grpc
 from gossip_grpc.node.embedding.node import Node
-from gossip_grpc.node.watch import key_log, log, views
+from gossip_grpc.node.watch import event_view, key_log, log
 from gossip_grpc.node.watch.cursor import MAX_WATCHER_LAG
+from gossip_grpc.node.watch.event_view import EventView
 from gossip_grpc.node.watch.key_log import KeyLog
 from gossip_grpc.node.watch.quota import Watchers
-from gossip_grpc.node.watch.views import EventView
 from tests.support.nodes import cluster, config, silence, take, until
 from tests.support.processes import DEADLINE
 from tests.support.samples import new_engine
@@ -299,9 +299,9 @@ def test_no_event_is_lost_or_duplicated_however_reads_and_publishes_interleave(
         return found
 
     with pytest.MonkeyPatch.context() as monkeypatch:
-        monkeypatch.setattr(views, "CHUNK_EVENTS", piece)
-        monkeypatch.setattr(views, "CHUNK_BYTES", piece_bytes)
-        monkeypatch.setattr(views, "MAX_INDEXED_EVENTS", indexed)
+        monkeypatch.setattr(event_view, "CHUNK_EVENTS", piece)
+        monkeypatch.setattr(event_view, "CHUNK_BYTES", piece_bytes)
+        monkeypatch.setattr(event_view, "MAX_INDEXED_EVENTS", indexed)
         asyncio.run(asyncio.wait_for(run(), DEADLINE))
 
 
@@ -350,7 +350,7 @@ async def test_a_slow_subscriber_is_disconnected_and_resumes_with_its_token(
 async def test_a_subscriber_gets_a_reset_if_unread_events_expire(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(views, "CHUNK_EVENTS", 2)
+    monkeypatch.setattr(event_view, "CHUNK_EVENTS", 2)
     subscribed = Subscribed()
     for number in range(7):
         subscribed.publish(str(number), now=float(number))
@@ -377,7 +377,7 @@ async def test_overlapping_patterns_get_each_retained_event_once_in_delivery_ord
 
 
 async def test_unread_events_of_other_topics_expire_without_a_reset(monkeypatch):
-    monkeypatch.setattr(views, "CHUNK_EVENTS", 1)
+    monkeypatch.setattr(event_view, "CHUNK_EVENTS", 1)
     subscribed = Subscribed()
     for now, topic in enumerate("tuut"):
         subscribed.publish(str(now), topic, now=now)
@@ -390,12 +390,12 @@ async def test_unread_events_of_other_topics_expire_without_a_reset(monkeypatch)
 async def test_a_subscriber_that_reads_more_slowly_than_events_expire_is_disconnected(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(views, "CHUNK_EVENTS", 1)
+    monkeypatch.setattr(event_view, "CHUNK_EVENTS", 1)
     subscribed = Subscribed()
     for number in range(20):
         subscribed.publish(str(number), now=float(number))
     stream = subscribed.subscribe()
-    for first in range(0, 2 * views.MAX_RETENTION_OVERRUNS + 1, 2):
+    for first in range(0, 2 * event_view.MAX_RETENTION_OVERRUNS + 1, 2):
         if first:
             assert (await anext(stream)).kind == event_pb2.SUBSCRIPTION_EVENT_KIND_RESET
         assert await read(stream, 1) == [str(first)]

@@ -6,7 +6,7 @@ from typing import Any
 import pytest
 
 from gossip_grpc.errors import LocalError
-from gossip_grpc.node.server.servicers.data import KeyValueServicer
+from gossip_grpc.node.server.servicers.keys import KeyValueServicer
 from tests.node.server import fuzz
 
 

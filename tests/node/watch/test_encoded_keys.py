@@ -16,9 +16,9 @@ from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, Repl
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import kv_pb2
-from gossip_grpc.node.watch import encoded_keys, views
+from gossip_grpc.node.watch import encoded_keys, key_views
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
-from gossip_grpc.node.watch.views import KeyValueView
+from gossip_grpc.node.watch.key_views import KeyValueView
 from gossip_grpc.node.wire.common import encode_dot, encode_entry
 from gossip_grpc.process.security.access import Role, format_entry
 from tests.support.nodes import config, servicers, take, until
@@ -173,7 +173,7 @@ def test_no_field_of_a_key_shows_in_the_next_one() -> None:
         Record(Kind.REGISTER, f"k{number}", (A, B, B)[number % 3], number, number, content)
         for number, content in enumerate(contents, 1)
     ]
-    chunk = list(views._encode_snapshot_entries(records))  # noqa: SLF001  a store would hide some of these leases
+    chunk = list(key_views._encode_snapshot_entries(records))  # noqa: SLF001  a store would hide some of these leases
     assert [(one.key, one.entry, one.dot, one.clock) for one in chunk] == [
         (record.slot, encode_entry(record), encode_dot(record), record.clock) for record in records
     ]

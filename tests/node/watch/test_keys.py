@@ -48,15 +48,14 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.node.calls import session_waits
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.server.transport import listeners
-from gossip_grpc.node.watch import key_log
+from gossip_grpc.node.watch import key_log, key_views
 from gossip_grpc.node.watch import log as watching
-from gossip_grpc.node.watch import views as key_views
 from gossip_grpc.node.watch.cursor import MAX_WATCHER_LAG
 from gossip_grpc.node.watch.feeds import Interest
 from gossip_grpc.node.watch.key_log import KeyLog
+from gossip_grpc.node.watch.key_views import CounterView, KeyValueView, SetView
 from gossip_grpc.node.watch.log import WatchLog
 from gossip_grpc.node.watch.quota import Watchers
-from gossip_grpc.node.watch.views import CounterView, KeyValueView, SetView
 from gossip_grpc.node.wire.common import encode_timestamp
 from tests.support.nodes import agree, config, read_into, take, until
 from tests.support.processes import DEADLINE

@@ -23,8 +23,8 @@ from gossip_grpc.errors import LimitError, LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.watch.cursor import MAX_WATCHER_LAG
+from gossip_grpc.node.watch.member_view import MAX_MEMBER_LOG_ENTRIES, MemberEvents
 from gossip_grpc.node.watch.quota import Watchers
-from gossip_grpc.node.watch.views import MAX_MEMBER_LOG_ENTRIES, MemberEvents
 from gossip_grpc.node.watch.wakeups import MAX_WAKEUPS_PER_STEP, Waits
 from tests.support.nodes import config, take
 from tests.support.processes import NodeProcess

@@ -14,7 +14,7 @@ from gossip_grpc.client.logs import client_log
 from gossip_grpc.client.streaming.balancing.attempts import Attempts, Method, Wait
 from gossip_grpc.client.streaming.balancing.blocking_waits import BlockingWaits, QueuedCall
 from gossip_grpc.client.streaming.balancing.requests import BlockingRequests, Requests
-from gossip_grpc.client.transport.pipeline import GRPC_CHANNEL_MODULE
+from gossip_grpc.client.transport.pipeline.blocking_pipeline import GRPC_CHANNEL_MODULE
 from gossip_grpc.process.runtime.process import current_process
 
 

@@ -18,7 +18,7 @@ from gossip_grpc.node.calls.page_tokens import ListedData
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.limiters import LimiterCalls
 from gossip_grpc.node.server.servicers.removals import write_batch_removal, write_removal
-from gossip_grpc.node.watch.views import CounterView, iter_keys
+from gossip_grpc.node.watch.key_views import CounterView, iter_keys
 from gossip_grpc.node.wire import common
 from gossip_grpc.process.security.access import Data
 
