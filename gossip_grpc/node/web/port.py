@@ -10,19 +10,20 @@ import socket
 from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from typing import Any
-from urllib.parse import urlsplit
 
 from gossip_grpc.errors import LocalError, NotNowError, NotReadyError, Reason
+from gossip_grpc.node.calls.caller import token_of
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.server.access.certificates import Certificates
 from gossip_grpc.node.server.diagnostics.health import Health
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
-from gossip_grpc.node.web.calls import JsonCalls, send_error
+from gossip_grpc.node.web.calls import HttpCaller, JsonCalls, send_error
 from gossip_grpc.node.web.comparison import ClusterComparison
 from gossip_grpc.node.web.consul.api import ConsulApi, adopt_token, is_consul_path
 from gossip_grpc.node.web.http import HttpExchange, HttpListener
 from gossip_grpc.node.web.metrics import Metrics
+from gossip_grpc.node.web.origins import OriginRules
 from gossip_grpc.node.web.page import Overview, StaticFiles
 from gossip_grpc.node.web.targets import ScrapeTargets
 from gossip_grpc.process.config import Config, addresses
@@ -77,9 +78,10 @@ class HttpPort:
         self._api_routes: dict[str, Callable[[HttpExchange], Awaitable[None]]] = {}
         self._files = StaticFiles()
         self._active_calls: set[asyncio.Task[Any]] = set()
-        self._names: set[str] = set()
         self._origins: frozenset[str] = frozenset()
-        self._requires_key_token = True
+        self._origin_rules: OriginRules
+        self._is_loopback = addresses.parse(address).is_loopback
+        self._requires_key_token = self._verifies_tokens = True
         self._tokens: Callable[[], tuple[str, ...]] = tuple
         self._routes: dict[str, Callable[[HttpExchange], Awaitable[None]]] = {
             "/livez": self._handle_livez,
@@ -106,8 +108,9 @@ class HttpPort:
         clients = node.certificates.clients
         self._tokens = lambda: clients.current.tokens if clients else ()
         self._origins = frozenset(filter(None, node.config.http_origins.split(",")))
-        hosts = (node.peer_address, self.address)
-        self._names = {*(addresses.parse(host).host for host in hosts), socket.gethostname().lower()}
+        self._verifies_tokens = self._requires_key_token or node.certificates.access is not None
+        own = (node.peer_address, self.address)
+        self._origin_rules = OriginRules(self._origins, own, is_loopback=self._is_loopback)
         self._metrics.start_observing()
         self._api_routes = {
             OVERVIEW: Overview(node, methods).handle_request,
@@ -195,16 +198,10 @@ class HttpPort:
             )
             await reject(exchange, LocalError(advice, reason=Reason.UNAUTHENTICATED))
             return
-        origin = self._origin_of(exchange)
-        if self._is_foreign(origin, exchange):
-            remedy = (
-                "for the node's own web UI, make the proxy forward the Host header with its port (nginx: "
-                "`proxy_set_header Host $http_host;`)"
-                if self._is_own(_host_of(origin))
-                else "open the node's web UI by its IP address or as localhost"
-            )
-            advice = f"a web page of {origin[:200]} may not call this node; {remedy}, or add it to http_origins"
-            await reject(exchange, LocalError(advice, reason=Reason.PERMISSION_DENIED))
+        try:
+            self._check_sender(exchange)
+        except LocalError as error:
+            await reject(exchange, error)
             return
         task = asyncio.current_task()
         assert task is not None  # noqa: S101 - asyncio creates one per connection
@@ -226,30 +223,15 @@ class HttpPort:
         given = token_hash(token.strip())
         return scheme.lower() == "bearer" and given in map(token_hash, self._tokens())
 
-    def _origin_of(self, exchange: HttpExchange) -> str:
-        """Return the origin of the web page that sent a request; empty if it did not come from a browser.
-
-        Browsers send Origin with every POST, but not with a same-origin GET. On a loopback port any such GET may
-        therefore come from a page, so its Host counts as the origin. Other local clients pass because they use the IP
-        address. Consul's API returns keys to a GET, so there the same holds on any port for a browser's User-Agent.
-        """
-        headers = exchange.headers
-        is_browser = is_consul_path(exchange.path) and headers.get("user-agent", "").startswith("Mozilla/")
-        asked_here = exchange.method != "POST" and (is_browser or addresses.parse(self.address).is_loopback)
-        return headers.get("origin", f"http://{headers.get('host', '')}" if asked_here else "")
-
-    def _is_foreign(self, origin: str, exchange: HttpExchange) -> bool:
-        """Return whether an origin is neither this node's own nor listed in `http_origins`."""
-        if not origin or origin in self._origins:
-            return False
-        host = exchange.headers.get("host", "").lower()
-        # With TLS, the browser has checked the name against the certificate, which rules out DNS rebinding.
-        return _host_of(origin) != host or not (exchange.is_encrypted or self._is_own(host))
-
-    def _is_own(self, host: str) -> bool:
-        """Return whether a host is safe from DNS rebinding: an IP address, localhost, or one of this node's names."""
-        name = host.rpartition(":")[0] if host.rpartition(":")[2].isdecimal() else host
-        return addresses.is_ip(name.strip("[]")) or name in self._names | {"localhost"}
+    def _check_sender(self, exchange: HttpExchange) -> None:
+        """Raise LocalError if a request may come from a foreign web page."""
+        self._origin_rules.check_origin(exchange)
+        if exchange.method not in ("GET", "HEAD") or exchange.headers.get("origin"):
+            return
+        # Prometheus may use any name for `TARGETS`, which has no values. And a foreign page has no valid token.
+        is_guarded = is_consul_path(exchange.path) or self._is_loopback
+        if is_guarded and not (self._verifies_tokens and token_of(HttpCaller(exchange))):
+            self._origin_rules.check_host(exchange)
 
     # Health
 
@@ -301,14 +283,6 @@ def _is_loopback(peer: str) -> bool:
     """Whether a client's HOST:PORT is on this machine. A listener on `::` sees IPv4 clients as mapped addresses."""
     host = peer.rpartition(":")[0].strip("[]").removeprefix("::ffff:")
     return host == "::1" or host.startswith("127.")
-
-
-def _host_of(origin: str) -> str:
-    """Return an origin's HOST or HOST:PORT; empty if it has none."""
-    try:
-        return urlsplit(origin).netloc.lower()
-    except ValueError:
-        return ""
 
 
 def _bind_socket(address: str) -> socket.socket:

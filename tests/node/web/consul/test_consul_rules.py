@@ -6,7 +6,7 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.node.web import connection_limits
+from gossip_grpc.node.web import connection_limits, origins, port
 from gossip_grpc.process.security.access import Role, format_entry, new_token
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.node.web.consul.calls import block, get, put, register, send
@@ -134,11 +134,42 @@ async def test_a_node_with_a_cluster_key_needs_its_token(tmp_path: Path) -> None
 
 async def test_a_foreign_web_page_neither_reads_nor_writes(node: Node) -> None:
     assert (await send(node, "PUT", "kv/a", b"v", origin="http://page.test")).status == 403
-    assert (await get(node, "kv/a", host="page.test")).status == 403
+    for host in ("page.test", "printer", "printer.local"):  # a neighbour can claim the last two
+        assert (await get(node, "kv/a", host=host)).status == 403
     assert (await get(node, "kv/a")).status == 404
 
 
-async def test_a_port_for_other_machines_accepts_any_host_name_except_from_a_browser(node: Node) -> None:
-    node._http.address = "192.0.2.1:8500"  # noqa: SLF001  the socket stays on loopback
-    agents = ("Go-http-client/1.1", "Mozilla/5.0")
-    assert [(await get(node, "kv/a", host="name.test", user_agent=one)).status for one in agents] == [404, 403]
+@pytest.fixture
+def open_port(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
+    """Apply the rules of a port that other machines reach, in the search domain corp.example."""
+    (resolv_conf := tmp_path / "resolv.conf").write_text("nameserver 192.0.2.1\nsearch corp.example. example\n")
+    monkeypatch.setattr(origins, "RESOLV_CONF", resolv_conf)
+    monkeypatch.setattr(
+        port, "OriginRules", lambda listed, own, **_: origins.OriginRules(listed, own, is_loopback=False)
+    )
+
+
+@pytest.mark.usefixtures("open_port")
+async def test_a_port_for_other_machines_serves_keys_only_under_names_that_no_stranger_controls() -> None:
+    trusted = ["192.0.2.7:8500", "[2001:db8::1]:8500", "consul:8500", "consul.service.consul", "gossip.infra.svc:8500"]
+    trusted += ["gossip.infra.svc.cluster.local.", "Node-1.corp.example:8500", "listed.example:8500"]
+    foreign = ["page.example:8500", "consul.page.example", "evilcorp.example", "listed.example:81", "com.", "a.notsvc"]
+    async with Node(config(http_origins="http://listed.example:8500")) as node:
+        await node.wait_ready()
+        await put(node, "kv/a", b"secret")
+        for agent in ("Go-http-client/1.1", "Mozilla/5.0"):  # a page may choose it
+            replies = {
+                host: await get(node, "kv/a?raw", host=host, user_agent=agent, x_consul_token=new_token())
+                for host in trusted + foreign
+            }
+            assert [host for host, reply in replies.items() if reply.body == b"secret"] == trusted
+        assert b"add http://page.example:8500 to http_origins" in replies["page.example:8500"].body
+
+
+@pytest.mark.usefixtures("open_port")
+async def test_a_valid_token_works_under_any_name(tmp_path: Path) -> None:
+    (access := tmp_path / "access.toml").write_text(format_entry("r", token := new_token(), Role.READ, {}))
+    async with Node(config(access_file=str(access))) as node:
+        await node.wait_ready()
+        replies = [await get(node, "kv/a", host="name.example", x_consul_token=one) for one in (token, "wrong", "")]
+        assert [reply.status for reply in replies] == [404, 403, 403]
