@@ -36,7 +36,7 @@ from gossip_grpc.node.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable,
 from gossip_grpc.node.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
 from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
 from gossip_grpc.node.web import http
-from gossip_grpc.node.web.connection_limits import ConnectionLimits, find_connection_limits
+from gossip_grpc.node.web.connection_limits import ConnectionLimits, MemoryGate, find_connection_limits
 from gossip_grpc.node.web.http import HttpExchange, TooLargeError
 from gossip_grpc.node.web.requests import UNSUPPORTED_CONDITION, FieldError, from_json, is_condition_name
 from gossip_grpc.node.web.responses import to_json
@@ -213,6 +213,7 @@ class JsonCalls:
     ) -> None:
         self._limits = limits or find_connection_limits()
         self._long_calls = FairQuota(self._limits.long_calls)
+        self._memory = MemoryGate()
         self._requests: dict[HttpExchange, Call] = {}
         self._methods = methods
         self._clients = clients or ClientTable()
@@ -252,9 +253,15 @@ class JsonCalls:
         """Let a request that has been read keep its connection for a long time.
 
         Raises:
-            LimitError: its client has no slot for another long call.
+            LimitError: its client has no slot for another long call, or the node has no memory for one.
         """
         client = client_of(HttpCaller(exchange))
+        if not self._memory.has_room(self._long_calls.used + 1):
+            raise LimitError(
+                f"the node is near its memory limit, with {self._long_calls.used:,} streams and waiting calls on its "
+                "HTTP port; use another node, or give this one more memory",
+                reason=Reason.WATCH_LIMIT,
+            )
         if not self._long_calls.try_acquire(client):
             raise LimitError(
                 f"the node already has {self._long_calls.used:,} streams and waiting calls on its HTTP port, and "

@@ -63,6 +63,8 @@ _ABSOLUTE = re.compile(r"https?://([^/?]*)", re.IGNORECASE)
 _UNREAD = (h11.SEND_BODY, h11.ERROR)
 """Client states in which the request was not fully read, so the connection cannot be reused."""
 
+_BLANK_HEAD, _END = h11.Response(status_code=200, headers=[("content-length", "0")]), h11.EndOfMessage()
+
 _TAG = re.compile(r'"[^"]*"')
 """An entity tag, without the weak prefix."""
 
@@ -130,12 +132,22 @@ class HttpExchange:
         self._connection.skip_request()
         if status == HTTPStatus.OK and self._matches_etag(dict(headers).get("etag")):
             headers = [header for header in headers if header[0] != "content-type"]
-            await self.start_response(HTTPStatus.NOT_MODIFIED, headers)
+            status, body = HTTPStatus.NOT_MODIFIED, b""
         else:
-            await self.start_response(status, [("content-length", str(len(body))), *headers])
-            if body and self.method != "HEAD":
-                await self.write(body)
-        await self.end_response()
+            headers = [("content-length", str(len(body))), *headers]
+        head = self._connection.build_head(status, [*headers, *self.extra_headers])
+        await self._connection.send(head, h11.Data(data=b"" if self.method == "HEAD" else body), _END)
+
+    def send_encoded(self, data: bytes) -> bool:
+        """Send the result of `encode_response`, from any task, once the request has been read.
+
+        Returns whether the kernel has taken all of it. Otherwise call `drain`.
+        """
+        return self._connection.send_encoded(data)
+
+    async def drain(self) -> None:
+        """Wait until little output is left. Raise TimeoutError if the client stops reading."""
+        await self._connection.drain()
 
     async def respond_json(self, document: object) -> None:
         await self.respond(200, json.dumps(document).encode(), [("content-type", "application/json")])
@@ -147,7 +159,7 @@ class HttpExchange:
 
     async def start_response(self, status: int, headers: Headers = ()) -> None:
         """Send the status and headers. Without a content-length, `end_response` ends the body."""
-        await self._connection.start_response(status, [*headers, *self.extra_headers])
+        await self._connection.send(self._connection.build_head(status, [*headers, *self.extra_headers]))
 
     async def write(self, data: bytes) -> None:
         """Send a piece of the body, with backpressure. Raise TimeoutError if the client stops reading."""
@@ -178,6 +190,10 @@ class HttpExchange:
         """Whether the client has left, and its request is over `age` seconds old. Call this before the response."""
         return await self._connection.is_abandoned(age)
 
+    def wait_disconnected(self) -> Awaitable[None]:
+        """Wait until the client disconnects. The request must have been read completely."""
+        return self._connection.wait_disconnected()
+
     async def run_while_connected(self, work: Coroutine[Any, Any, None]) -> None:
         """Run `work`, and cancel it if the client disconnects. The request must have been read completely."""
         # unsupervised: awaited below
@@ -193,6 +209,13 @@ class HttpExchange:
             await asyncio.gather(working, leaving, return_exceptions=True)
         if not working.cancelled():
             working.result()
+
+
+def encode_response(status: int, body: bytes, headers: Headers) -> bytes:
+    """Return a whole response to a GET, for many connections: h11 would take several times as long as sending it."""
+    whole = _complete_headers(status, [("content-length", str(len(body))), *headers])
+    lines = "".join(f"{name}: {value}\r\n" for name, value in whole)
+    return b"HTTP/1.1 %d %b\r\n%b\r\n%b" % (status, _reason_phrase(status), lines.encode("latin-1"), body)
 
 
 Handler = Callable[[HttpExchange], Awaitable[None]]
@@ -212,6 +235,7 @@ class _HttpConnection:
         self._writer = writer
         self._protocol = h11.Connection(h11.SERVER, max_incomplete_event_size=MAX_HEAD_BYTES)
         self._sent_ahead = b""  # of the next response
+        self._has_sent_encoded = False
         self._probed_at = -inf
         self._exchange: HttpExchange | None = None
         address = writer.get_extra_info("peername")
@@ -269,6 +293,10 @@ class _HttpConnection:
 
     def _is_reusable(self) -> bool:
         """Start the next request cycle if possible. An unread body is not drained, because it may be endless."""
+        if self._has_sent_encoded:  # h11 only needs to know that there was a response
+            self._has_sent_encoded = False
+            self._protocol.send(_BLANK_HEAD)
+            self._protocol.send(_END)
         if self._protocol.our_state is not h11.DONE or self._protocol.their_state is not h11.DONE:
             return False
         self._protocol.start_next_cycle()
@@ -321,22 +349,26 @@ class _HttpConnection:
             while self._protocol.their_state is h11.SEND_BODY and self._protocol.next_event() is not h11.NEED_DATA:
                 pass
 
-    async def start_response(self, status: int, headers: Headers) -> None:
-        """Send the response head, with the headers that RFC 9110 and RFC 9112 require."""
-        whole = [("date", formatdate(usegmt=True)), *headers]
-        if status == HTTPStatus.UNAUTHORIZED:
-            whole.append(("www-authenticate", 'Bearer realm="gossip-grpc"'))
-        if "cache-control" not in dict(headers):
-            whole.append(("cache-control", "no-store"))  # otherwise caches may store the response
+    def build_head(self, status: int, headers: Headers) -> h11.Response:
+        whole = _complete_headers(status, headers)
         if self._protocol.their_state in _UNREAD:
             whole.append(("connection", "close"))
-        await self.send(h11.Response(status_code=status, headers=whole, reason=_reason_phrase(status)))
+        return h11.Response(status_code=status, headers=whole, reason=_reason_phrase(status))
 
-    async def send(self, event: Any) -> None:
-        """Send an h11 event, with backpressure."""
-        self.send_soon(event)
-        async with asyncio.timeout(WRITE_TIMEOUT):
-            await self._writer.drain()
+    async def send(self, *events: Any) -> None:
+        """Send h11 events in one write, with backpressure."""
+        self.send_soon(*events)
+        await self.drain()
+
+    async def drain(self) -> None:
+        if self._writer.transport.get_write_buffer_size() or self._writer.is_closing():
+            async with asyncio.timeout(WRITE_TIMEOUT):
+                await self._writer.drain()
+
+    def send_encoded(self, data: bytes) -> bool:
+        self._write_plaintext(data.removeprefix(self._sent_ahead))
+        self._sent_ahead, self._has_sent_encoded = b"", True
+        return not self._writer.transport.get_write_buffer_size()
 
     async def wait_written(self, seconds: float) -> None:
         self._writer.transport.set_write_buffer_limits(0)
@@ -375,8 +407,7 @@ class _HttpConnection:
         if self._protocol.our_state in (h11.IDLE, h11.SEND_RESPONSE):
             body = f"{text}\n".encode()
             headers = [("content-type", "text/plain; charset=utf-8"), ("content-length", str(len(body)))]
-            await self.start_response(status, headers)
-            self.send_soon(h11.Data(data=body), h11.EndOfMessage())
+            await self.send(self.build_head(status, headers), h11.Data(data=body), _END)
 
     async def close(self) -> None:
         """Close the connection once the client has read the response, or the write timeout has passed.
@@ -484,6 +515,16 @@ class HttpListener:
         del self._serving[slow]
         slow.cancel()
         return True
+
+
+def _complete_headers(status: int, headers: Headers) -> list[tuple[str, str]]:
+    """Add the headers that RFC 9110 requires."""
+    whole = [("date", formatdate(usegmt=True)), *headers]
+    if status == HTTPStatus.UNAUTHORIZED:
+        whole.append(("www-authenticate", 'Bearer realm="gossip-grpc"'))
+    if "cache-control" not in dict(headers):
+        whole.append(("cache-control", "no-store"))  # otherwise caches may store the response
+    return whole
 
 
 def _reason_phrase(status: int) -> bytes:

@@ -7,8 +7,8 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Registration
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.web.consul import documents
-from gossip_grpc.node.web.consul.blocking import Query
 from gossip_grpc.node.web.consul.definitions import parse_body, parse_definition
+from gossip_grpc.node.web.consul.queries import Query
 from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
 from gossip_grpc.node.web.consul.results import Result, build_list_result
 

@@ -12,9 +12,10 @@ from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, status_of
 from gossip_grpc.node.web.calls import CODES, HttpCaller, JsonCalls, read_body
 from gossip_grpc.node.web.consul import keys
-from gossip_grpc.node.web.consul.blocking import QueryRun
+from gossip_grpc.node.web.consul.blocking import BlockingQueries, parse_wait
+from gossip_grpc.node.web.consul.queries import read_with_room
 from gossip_grpc.node.web.consul.requests import ConsulRequest
-from gossip_grpc.node.web.consul.results import Result, encode_error
+from gossip_grpc.node.web.consul.results import Result, encode_error, list_content_headers, list_headers
 from gossip_grpc.node.web.consul.routes import PREFIX, ReadRoute, WriteRoute, find_routes
 from gossip_grpc.node.web.http import HttpExchange
 
@@ -27,9 +28,6 @@ _STATUSES = {
     "unimplemented": HTTPStatus.NOT_IMPLEMENTED,
 }
 """By gRPC code. Any other failure is 500, the status after which Consul's clients retry."""
-
-_INERT_HEADERS = [("x-content-type-options", "nosniff"), ("content-security-policy", "sandbox")]
-"""A raw value must not run as a page, because it has the origin of the web UI."""
 
 
 def is_consul_path(path: str) -> bool:
@@ -50,6 +48,7 @@ class ConsulApi:
         self._methods = methods
         self._calls = calls
         self._admission = AdmissionControl()
+        self._blocking = BlockingQueries()
 
     async def handle_request(self, exchange: HttpExchange) -> None:
         caller, clients = HttpCaller(exchange), self._node.clients
@@ -91,42 +90,27 @@ class ConsulApi:
                 request.body = body
                 await _send(exchange, await route.write(request))
                 return
-        del body  # a sleeping query must not keep it
+        del body, permit  # a sleeping query must not keep them
         await self._serve_query(exchange, request, route, reservation)
 
     async def _serve_query(
         self, exchange: HttpExchange, request: ConsulRequest, route: ReadRoute, reservation: Reservation
     ) -> None:
-        run = QueryRun(request, route.build_query(request), reservation)
-        result = await run.read_if_changed()
-
-        async def wait_in_turns() -> None:
-            nonlocal result
-            with self._node.clients.open_call(request.caller, exchange.path) as call:
-                call.start_stream()
-                result = await call.run(run.wait_for_change(), is_stream=True)
-
-        if result is None:
+        query, index, wait = route.build_query(request), request.read_number("index"), parse_wait(request)
+        if index:
             with self._calls.admit_long_call(exchange):
-                await exchange.run_while_connected(wait_in_turns())
-        if result is None:  # the client has left
+                result = await self._blocking.serve(exchange, request, query, wait, reservation)
+        else:
+            result = await read_with_room(query.read, reservation)
+        if result is None:
             return
-        state = self._node.sync_state
-        has_leader = result.is_confirmed or state.has_majority
-        age = 0.0 if result.is_confirmed or state.is_in_sync else max(self._node.driver.now() - state.since, 0.0)
-        exchange.extra_headers += [
-            ("x-consul-index", str(result.index)),
-            ("x-consul-knownleader", "true" if has_leader else "false"),
-            ("x-consul-lastcontact", str(round(age * 1000))),
-        ]
         if len(result.body) > FREE_RESPONSE_BYTES:
             reservation.start_write(result.body)
-        await _send(exchange, result)
+        await exchange.respond(result.status, result.body, list_headers(self._node, result, index))
 
 
 async def _send(exchange: HttpExchange, result: Result) -> None:
-    headers = [("content-type", result.media), *_INERT_HEADERS] if result.body else []
-    await exchange.respond(result.status, result.body, headers)
+    await exchange.respond(result.status, result.body, list_content_headers(result))
 
 
 async def _send_error(exchange: HttpExchange, error: ProtocolError) -> None:

@@ -1,162 +1,203 @@
-"""Blocking queries: a read that waits until its result differs from the one that its client has.
+"""Blocking queries: reads that wait until their result differs from the one that their client has.
 
-A query sleeps on the node's change log, which only tells it when to read again. Every result comes from a native call,
-so a token that was withdrawn meanwhile gets none.
+Equal queries of one token form a *group*, which exists while any of them waits. It sleeps on the node's change log,
+reads once for each change, and writes the response to all its connections. A waiting query therefore has no task of its
+own. Every result comes from a native call, so a token that was withdrawn meanwhile gets none.
+
+A group answers only the queries that had its previous result before its read began, because an earlier read could be
+older than what a client has seen. Any other query is *outdated*, and reads for itself.
 """
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
-from typing import NamedTuple
+from collections.abc import Hashable
+from contextlib import aclosing, closing, suppress
+from dataclasses import dataclass
 
-from gossip_grpc.core.model.changes import RegisterUpdate
-from gossip_grpc.errors import NotReadyError, Reason
-from gossip_grpc.gen.gossip.v1 import cluster_pb2
-from gossip_grpc.node.calls.caller import client_of
-from gossip_grpc.node.response_budget import NoRoomError, Reservation, require_room
-from gossip_grpc.node.watch.feeds import Interest
-from gossip_grpc.node.watch.wakeups import fan_out_pause
+from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
+from gossip_grpc.node.watch.wakeups import MAX_WAKEUPS_PER_STEP, fan_out_pause
+from gossip_grpc.node.web.consul.queries import Query, Read, read_with_room
 from gossip_grpc.node.web.consul.requests import ConsulRequest, parse_seconds
-from gossip_grpc.node.web.consul.results import Result
+from gossip_grpc.node.web.consul.results import Result, Version, list_headers
+from gossip_grpc.node.web.http import HttpExchange, encode_response
 
 DEFAULT_WAIT, MAX_WAIT = 300.0, 600.0
 """Seconds for which a query blocks, as in Consul."""
 
 MISMATCH_DELAY = 0.1
-"""Seconds for which a query is held if its index is outdated on arrival. Otherwise a client would alternate at full
-speed between two nodes that disagree behind a load balancer."""
+"""Seconds for which an outdated query is held. Otherwise a client would alternate at full speed between two nodes that
+disagree behind a load balancer."""
 
 MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
 """Seconds before the next read, after a change that has left the result as it was."""
 
-type Read = Callable[[], Awaitable[Result]]
+MAX_WRITE_STEP = 0.005
+"""Seconds for which a group writes responses, before the node does other work."""
 
 
-class Query(NamedTuple):
-    """A read, and what it depends on.
+def parse_wait(request: ConsulRequest) -> float:
+    """Return the seconds for which a query may block."""
+    return min(parse_seconds(request.read_text("wait") or "0", "wait") or DEFAULT_WAIT, MAX_WAIT)
+
+
+@dataclass(slots=True, eq=False)
+class _Waiter:
+    """A waiting query. Its connection's task watches for a disconnect until `timer` expires."""
+
+    exchange: HttpExchange
+    reservation: Reservation
+    index: int
+    timer: asyncio.Timeout
+    is_answered: bool = False
+    error: Exception | None = None
+
+    def wake(self) -> None:
+        if not self.timer.expired():
+            self.timer.reschedule(0)
+
+
+class BlockingQueries:
+    """The waiting queries of one port."""
+
+    def __init__(self) -> None:
+        self._groups: dict[Hashable, _Group] = {}
+
+    async def serve(
+        self, exchange: HttpExchange, request: ConsulRequest, query: Query, wait: float, reservation: Reservation
+    ) -> Result | None:
+        """Wait up to `wait` seconds for another result. Return None if it was sent, or the client has left."""
+        loop, index = asyncio.get_running_loop(), request.read_number("index")
+        deadline = loop.time() + wait
+        while True:
+            waiter = _Waiter(exchange, reservation, index, asyncio.timeout_at(deadline))
+            if not await self._wait_in_group(request, query, waiter):
+                return None
+            await asyncio.sleep(min(MISMATCH_DELAY, max(deadline - loop.time(), 0)))
+            result = await read_with_room(query.read, reservation)
+            if not result.version.has_index(index) or loop.time() >= deadline:
+                return result
+            del result
+            reservation.release()
+
+    async def _wait_in_group(self, request: ConsulRequest, query: Query, waiter: _Waiter) -> bool:
+        """Return whether the query still needs a response."""
+        key = request.identify()
+        group = self._groups.get(key)
+        if group is None or group.has_ended:
+            group = self._groups[key] = _Group(request, query)
+        elif group.version is not None and not group.version.has_index(waiter.index):
+            return True
+        group.waiters[waiter] = None
+        try:
+            with suppress(TimeoutError):
+                async with waiter.timer:
+                    await waiter.exchange.wait_disconnected()
+        finally:
+            del group.waiters[waiter]
+            if not group.waiters:
+                group.task.cancel()
+                if self._groups.get(key) is group:
+                    del self._groups[key]
+        if waiter.is_answered:
+            await waiter.exchange.drain()
+        elif waiter.error is not None:
+            raise waiter.error.with_traceback(None)
+        return waiter.timer.expired() and not waiter.is_answered
+
+
+class _Group:
+    """Equal queries. It calls as the first of them, even after that has left.
 
     Attributes:
-        follow: yields once it follows the data, and then whenever the result may have changed. None if it cannot block.
-        read_locally: the same read without the voters, if `read` asks them.
+        waiters: an ordered set. Each removes itself, and the last one cancels `task`.
+        version: that of the last result; None before the first one.
     """
 
-    read: Read
-    follow: Callable[[], AsyncGenerator[None]] | None = None
-    read_locally: Read | None = None
-
-
-def check_synced(request: ConsulRequest, *, needs_majority: bool = False) -> None:
-    """Raise NotReadyError if the node may lack data, because an empty result would erase routes and configuration."""
-    state = request.node.sync_state
-    if not state.has_synced:
-        raise NotReadyError(f"the node {state.problem}, so its result may be incomplete; retry, or use another node")
-    if needs_majority and not state.has_majority:
-        raise NotReadyError("the node has no majority; use another node, or add ?stale to accept this node's view")
-
-
-async def follow_keys(
-    request: ConsulRequest, prefixes: tuple[str, ...] = (), keys: tuple[str, ...] = ()
-) -> AsyncGenerator[None]:
-    """Follow some stored keys, and the node's sync status. This takes one of `max_watchers`."""
-    node, log = request.node, request.node.keys.log
-    with node.keys.track_watcher(client_of(request.caller), Interest(RegisterUpdate, prefixes, keys)) as feed:
-        while not log.closed:
-            seen, status = log.number, node.sync_state.status
-            yield
-            node.keys.refresh(if_store_changed=True)
-            is_same = log.can_resume(feed, seen) and not feed.count_after(seen) and status is node.sync_state.status
-            if is_same and not log.closed:
-                await log.waits.wait(feed)
-    raise NotReadyError("the node is stopping; use another one", reason=Reason.STOPPING)
-
-
-async def follow_members(request: ConsulRequest) -> AsyncGenerator[None]:
-    """Follow the members, and the node's sync status."""
-    asked = cluster_pb2.ClusterServiceWatchMembersRequest(report_sync=True)
-    async with aclosing(request.open_stream("ClusterService/WatchMembers", asked)) as events:
-        async for event in events:
-            if event.resume_token:  # the snapshot has none
-                yield
-
-
-class QueryRun:
-    """The reads of one request. Each takes room in the node's budget for responses, and a sleeping query holds none."""
-
-    def __init__(self, request: ConsulRequest, query: Query, reservation: Reservation) -> None:
+    def __init__(self, request: ConsulRequest, query: Query) -> None:
+        self.waiters: dict[_Waiter, None] = {}
+        self.version: Version | None = None
+        self.has_ended = False
         self._request = request
         self._query = query
-        self._reservation = reservation
-        self._index = request.read_number("index")
-        self._has_slept = False
-        wait = parse_seconds(request.read_text("wait") or "0", "wait") or DEFAULT_WAIT
-        self._deadline = asyncio.get_running_loop().time() + min(wait, MAX_WAIT)
+        # unsupervised: its waiters get any error, also that of the node's stop, and start a new group when they retry
+        self.task = asyncio.create_task(self._run())
 
-    async def read_if_changed(self) -> Result | None:
-        """Return the result; None if the client has it already, and wants to wait."""
-        if not self._index:
-            return await self._read(self._query.read)
-        if not await self._has_changed(self._query.read):
-            return None
-        await asyncio.sleep(MISMATCH_DELAY)
-        return await self._read_news(self._query.read)
+    async def _run(self) -> None:
+        clients, caller, path = self._request.node.clients, self._request.caller, self._request.path
+        try:
+            with (
+                clients.open_call(caller, path) as call,
+                closing(Reservation(clients.responses, call.client, caller, path)) as reservation,
+            ):
+                call.start_stream()
+                await call.run(self._follow(reservation), is_stream=True)
+        except Exception as error:  # noqa: BLE001  each waiter raises it
+            self.has_ended = True
+            for waiter in self.waiters:
+                waiter.error = error
+            await self._wake(list(self.waiters))
 
-    async def wait_for_change(self) -> Result:
-        """Return the first different result, or the same one once the query's time is up."""
-        query, pause = self._query, 0.0
+    async def _follow(self, reservation: Reservation) -> None:
+        query, loop, node = self._query, asyncio.get_running_loop(), self._request.node
         assert query.follow is not None  # noqa: S101  other endpoints reject `index`
         async with aclosing(query.follow()) as changes:
-            is_ahead = False
-            while await self._sleep(pause, None if is_ahead else changes):
+            async for readers in changes:
+                began, version = loop.time(), self.version
+                if version is None or query.read_locally is None or not node.sync_state.has_majority:
+                    await self._read_and_answer(reservation)
                 # The deciding member may still lack a write that this node has, and its arrival there is no event here.
-                is_ahead = query.read_locally is not None and await self._has_changed(query.read_locally)
-                if (is_ahead or query.read_locally is None) and (result := await self._read_news(query.read)):
-                    return result
-                pause = self._find_pause(pause, is_ahead=is_ahead)
-        return await self._read(query.read)
+                pause = MIN_PAUSE
+                while query.read_locally is not None and await self._differs(query.read_locally, reservation):
+                    if not await self._read_and_answer(reservation):
+                        await asyncio.sleep(pause)
+                        pause = min(2 * pause, MAX_PAUSE)
+                if self.version == version:
+                    shortest = max(MIN_PAUSE, 4 * (loop.time() - began))
+                    await asyncio.sleep(fan_out_pause(readers, shortest, MAX_PAUSE))
 
-    def _find_pause(self, last: float, *, is_ahead: bool) -> float:
-        if is_ahead:
-            return min(max(2 * last, MIN_PAUSE), MAX_PAUSE)
-        if not self._has_slept:  # so that the first change is delivered at once
-            self._has_slept = True
-            return 0.0
-        return fan_out_pause(self._request.node.watchers.count, MIN_PAUSE, MAX_PAUSE)
+    async def _differs(self, read: Read, reservation: Reservation) -> bool:
+        differs = (await read_with_room(read, reservation)).version != self.version
+        reservation.release()
+        return differs
 
-    async def _sleep(self, pause: float, changes: AsyncGenerator[None] | None) -> bool:
-        """Pause, and then wait for a change. Return False if the query's time is up first."""
-        try:
-            async with asyncio.timeout_at(self._deadline):
-                if pause:
-                    await asyncio.sleep(pause)
-                if changes is not None:
-                    await anext(changes)
-        except TimeoutError:
-            return False
-        return asyncio.get_running_loop().time() < self._deadline
+    async def _read_and_answer(self, reservation: Reservation) -> bool:
+        """Return whether the result has changed."""
+        former = self.version
+        settled = [] if former is None else list(self.waiters)
+        result = await read_with_room(self._query.read, reservation)
+        self.version = version = result.version
+        if version != former:
+            await self._answer(settled, result)
+        del result
+        reservation.release()
+        if version != former:
+            await self._wake([one for one in self.waiters if one.is_answered or not version.has_index(one.index)])
+        return version != former
 
-    async def _has_changed(self, read: Read) -> bool:
-        has_changed = (await self._read(read)).index != self._index
-        self._reservation.release()
-        return has_changed
+    async def _answer(self, waiters: list[_Waiter], result: Result) -> None:
+        """Send a result to each waiter that has room for it. Their tasks have much more to do, so they wake later."""
+        loop, size = asyncio.get_running_loop(), len(result.body)
+        step_end, form, data = loop.time() + MAX_WRITE_STEP, None, b""
+        for waiter in waiters:
+            if loop.time() > step_end:
+                await asyncio.sleep(0)
+                step_end = loop.time() + MAX_WRITE_STEP
+            exchange, room = waiter.exchange, waiter.reservation
+            is_due = waiter in self.waiters and not (waiter.is_answered or result.version.has_index(waiter.index))
+            if not (is_due and room.try_reserve(size)):
+                continue
+            if (waiter.index, exchange.extra_headers) != form:
+                form = waiter.index, exchange.extra_headers
+                headers = list_headers(self._request.node, result, waiter.index)
+                data = encode_response(result.status, result.body, [*headers, *exchange.extra_headers])
+            waiter.is_answered = True
+            if exchange.send_encoded(data):
+                room.release()
+            elif size > FREE_RESPONSE_BYTES:
+                room.start_write(result.body)
 
-    async def _read_news(self, read: Read) -> Result | None:
-        if (result := await self._read(read)).index != self._index:
-            return result
-        self._reservation.release()
-        return None
-
-    async def _read(self, read: Read) -> Result:
-        while True:
-            self._reservation.bind_task(is_stream=False)
-            try:
-                return _with_room(await read())
-            except NoRoomError:
-                pass
-            finally:
-                self._reservation.unbind_task()
-            await self._reservation.wait_for_room()
-
-
-def _with_room(result: Result) -> Result:
-    require_room(len(result.body))
-    return result
+    async def _wake(self, waiters: list[_Waiter]) -> None:
+        for count, waiter in enumerate(waiters, 1):
+            if waiter in self.waiters:
+                waiter.wake()
+            if count % MAX_WAKEUPS_PER_STEP == 0:
+                await asyncio.sleep(0)

@@ -9,9 +9,9 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.completeness import assess_list
 from gossip_grpc.node.web.consul import documents
-from gossip_grpc.node.web.consul.blocking import Query, check_synced, follow_keys, follow_members
 from gossip_grpc.node.web.consul.documents import Document
 from gossip_grpc.node.web.consul.nodes import find_member
+from gossip_grpc.node.web.consul.queries import Query, check_synced, follow_keys, follow_members
 from gossip_grpc.node.web.consul.requests import ConsulRequest
 from gossip_grpc.node.web.consul.results import Result, build_list_result
 

@@ -9,15 +9,15 @@ from typing import Any
 from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_KEYS
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, kv_pb2
-from gossip_grpc.node.web.consul.blocking import Query, check_synced, follow_keys
 from gossip_grpc.node.web.consul.documents import Document
+from gossip_grpc.node.web.consul.queries import Query, check_synced, follow_keys
 from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
 from gossip_grpc.node.web.consul.results import (
     TEXT,
     Result,
+    Version,
     build_list_result,
     encode_json,
-    index_of_absent_key,
     version_of,
 )
 from gossip_grpc.process.security.access import Data
@@ -106,12 +106,11 @@ async def _find_entry(request: ConsulRequest, *, is_linearizable: bool) -> Any:
 async def _read_key(request: ConsulRequest, *, is_linearizable: bool) -> Result:
     check_synced(request)
     if (entry := await _find_entry(request, is_linearizable=is_linearizable)) is None:
-        result = Result(index=index_of_absent_key(request), status=HTTPStatus.NOT_FOUND, media=TEXT)
-    elif request.read_flag("raw"):
-        result = Result(_bytes_of(entry), version_of(entry.clock), media=TEXT)
-    else:
-        result = Result(encode_json(request, [_describe_entry(entry)]), version_of(entry.clock))
-    return replace(result, is_confirmed=is_linearizable)
+        return Result(status=HTTPStatus.NOT_FOUND, media=TEXT, is_confirmed=is_linearizable)
+    version = Version(modify_index=version_of(entry.clock))
+    if request.read_flag("raw"):
+        return Result(_bytes_of(entry), version, media=TEXT, is_confirmed=is_linearizable)
+    return Result(encode_json(request, [_describe_entry(entry)]), version, is_confirmed=is_linearizable)
 
 
 async def _read_list(request: ConsulRequest, *, is_linearizable: bool) -> Result:

@@ -3,7 +3,7 @@
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import Member
 from gossip_grpc.node.server.diagnostics.conditions import has_linearizable_conditions
 from gossip_grpc.node.web.consul import documents
-from gossip_grpc.node.web.consul.blocking import Query
+from gossip_grpc.node.web.consul.queries import Query
 from gossip_grpc.node.web.consul.requests import ConsulRequest
 from gossip_grpc.node.web.consul.results import Result, build_list_result
 from gossip_grpc.node.wire.members import encode_member

@@ -1,13 +1,14 @@
 """One request to Consul's API: its parameters, and the native calls that are made on its caller's behalf."""
 
 import math
-from collections.abc import AsyncGenerator, Collection
+from collections.abc import AsyncGenerator, Collection, Hashable
 from typing import Any
 from urllib.parse import parse_qs, unquote
 
 from gossip_grpc.common import parsing
 from gossip_grpc.core.model.limits import MAX_PAGE, UINT64_MAX
 from gossip_grpc.errors import LimitError, LocalError, Reason
+from gossip_grpc.node.calls.caller import token_of
 from gossip_grpc.node.response_budget import require_room
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
@@ -89,6 +90,11 @@ class ConsulRequest:
         if self.read_flag("stale") and self.read_flag("consistent"):
             raise LocalError("stale and consistent exclude each other; omit one of the two", field="stale")
         self.is_pretty = self.read_flag("pretty")
+
+    def identify(self) -> Hashable:
+        """Return what decides the result of a read. A token alone decides the permissions."""
+        asked = sorted((name, *values) for name, values in self._parameters.items() if name not in ("index", "wait"))
+        return self.path, token_of(self.caller), self.node.guard.read_version(), *asked
 
     def has(self, name: str) -> bool:
         return name in self._parameters

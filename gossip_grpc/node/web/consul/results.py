@@ -1,4 +1,4 @@
-"""The result of a read, with its index.
+"""The result of a request, with its index and its headers.
 
 A client sends the index of its last result, to wait for a different one. Some clients discard a response whose index
 has not grown. Nodes share no counter, so the index of a list is derived from the client's own:
@@ -13,26 +13,68 @@ number. An absent key has an odd one. All indexes stay below 2^53, which JavaScr
 
 import json
 from dataclasses import dataclass
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.common import parsing
+from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.web.consul.requests import ConsulRequest
 
 JSON, TEXT = "application/json", "text/plain; charset=utf-8"
 
 _HASH_RANGE, _COUNTER_RANGE = 1 << 32, 1 << 21
 
+_INERT_HEADERS = [("x-content-type-options", "nosniff"), ("content-security-policy", "sandbox")]
+"""A raw value must not run as a page, because it has the origin of the web UI."""
+
+
+class Version(NamedTuple):
+    """Identifies a result, for any client: a list by its hash, and a key by its index. An absent key has neither."""
+
+    digest: int = 0
+    modify_index: int = 0
+
+    def index_after(self, given: int) -> int:
+        """Return the index for a client that has sent another one, or 0."""
+        if not self.digest:
+            return self.modify_index or given | 1
+        counter, known = divmod(given, _HASH_RANGE)
+        return given if known == self.digest else (counter + 1) % _COUNTER_RANGE * _HASH_RANGE + self.digest
+
+    def has_index(self, given: int) -> bool:
+        """Whether a client with this index has the result."""
+        return self.index_after(given) == given
+
+
+NO_VERSION = Version()
+
 
 @dataclass(frozen=True, slots=True)
 class Result:
-    """A response. `index` is 0 for a write, and `is_confirmed` says that the voters have confirmed a read."""
+    """A response. Only that of a read has a `version`, and `is_confirmed` says that the voters have confirmed it."""
 
     body: bytes = b""
-    index: int = 0
+    version: Version = NO_VERSION
     status: int = 200
     media: str = JSON
     is_confirmed: bool = False
+
+
+def list_content_headers(result: Result) -> list[tuple[str, str]]:
+    return [("content-type", result.media), *_INERT_HEADERS] if result.body else []
+
+
+def list_headers(node: RunningNode, result: Result, given: int) -> list[tuple[str, str]]:
+    """Return the headers of a read, for a client that has sent an index."""
+    state = node.sync_state
+    age = 0.0 if result.is_confirmed or state.is_in_sync else max(node.driver.now() - state.since, 0.0)
+    return [
+        *list_content_headers(result),
+        ("x-consul-index", str(result.version.index_after(given))),
+        ("x-consul-knownleader", "true" if result.is_confirmed or state.has_majority else "false"),
+        ("x-consul-lastcontact", str(round(age * 1000))),
+    ]
 
 
 def encode_json(request: ConsulRequest, document: object) -> bytes:
@@ -46,16 +88,10 @@ def encode_error(text: str, status: int) -> Result:
 
 def build_list_result(request: ConsulRequest, document: object) -> Result:
     """Return a result with the index of a list."""
-    body, given = encode_json(request, document), request.read_number("index")
-    digest = xxh3_64_intdigest(body, xxh3_64_intdigest(request.path.encode())) % _HASH_RANGE or 1
-    counter, known = divmod(given, _HASH_RANGE)
-    return Result(body, given if known == digest else (counter + 1) % _COUNTER_RANGE * _HASH_RANGE + digest)
+    body = encode_json(request, document)
+    return Result(body, Version(xxh3_64_intdigest(body, xxh3_64_intdigest(request.path.encode())) % _HASH_RANGE or 1))
 
 
 def version_of(clock: int) -> int:
     """Return the `ModifyIndex` of an entry."""
     return 2 * clock
-
-
-def index_of_absent_key(request: ConsulRequest) -> int:
-    return request.read_number("index") | 1

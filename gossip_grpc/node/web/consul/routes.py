@@ -4,7 +4,7 @@ from collections.abc import Awaitable, Callable
 from typing import NamedTuple
 
 from gossip_grpc.node.web.consul import agent, catalog, keys, nodes
-from gossip_grpc.node.web.consul.blocking import Query
+from gossip_grpc.node.web.consul.queries import Query
 from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
 from gossip_grpc.node.web.consul.results import Result
 

@@ -44,11 +44,17 @@ async def register(node: Node, name: str = "web", port: int = 80, **fields: obje
     await put(node, "agent/service/register", {"Name": name, "Address": "127.0.0.1", "Port": port, **fields})
 
 
+def count_waiting(node: Node) -> int:
+    """Count the blocking queries whose data the node follows."""
+    groups = node._http._consul._blocking._groups.values()  # noqa: SLF001  no client can see a query fall asleep
+    return sum(len(group.waiters) for group in groups if group.version is not None)
+
+
 async def block(node: Node, path: str, last: Reply, **headers: str) -> asyncio.Task[Reply]:
     """Start a blocking query, and wait until the node follows its data. `path` ends in `?` or `&`."""
-    watchers = node.running.watchers.count
+    waiting = count_waiting(node)
     task = asyncio.create_task(get(node, f"{path}index={last.version}", **headers))
-    await until(lambda: node.running.watchers.count > watchers or task.done())
+    await until(lambda: count_waiting(node) > waiting or task.done())
     assert not task.done(), task.result()
     return task
 

@@ -6,10 +6,12 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.common.platforms.process_data import MemoryLimits
+from gossip_grpc.node import response_budget
 from gossip_grpc.node.web import connection_limits, origins, port
 from gossip_grpc.process.security.access import Role, format_entry, new_token
 from gossip_grpc.process.security.cluster_key import new_key
-from tests.node.web.consul.calls import block, get, put, register, send
+from tests.node.web.consul.calls import block, count_waiting, get, put, register, send
 from tests.node.web.test_http import ask, connect
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
@@ -95,12 +97,79 @@ async def test_queries_share_the_limit_of_long_calls_and_end_with_their_clients(
         connections = [await connect(node.http_address) for _ in range(16)]
         for _, writer in connections:
             writer.write(b"GET /v1/kv/a?index=1&stale HTTP/1.1\r\nhost: localhost\r\n\r\n")
-        await until(lambda: node.running.watchers.count == 16)
+        await until(lambda: count_waiting(node) == 16)
         assert [(await get(node, path)).status for path in ("kv/a?index=1", "kv/a")] == [429, 404]
         assert (await ask(node.http_address, "/livez")).status == 200
         for _, writer in connections:
             writer.close()
         await until(lambda: node.running.watchers.count == 0)
+
+
+@pytest.mark.parametrize("shortage", ["small limit", "full of data"])
+async def test_a_node_rejects_the_queries_for_which_it_has_no_memory(
+    monkeypatch: pytest.MonkeyPatch, shortage: str
+) -> None:
+    class Limits(MemoryLimits):
+        smallest = 21 * 4 * connection_limits.CONNECTION_BYTES if shortage == "small limit" else 1 << 40
+
+        def measure_tightest(self) -> tuple[int, int]:
+            return 90 if shortage == "full of data" and count_waiting(node) >= 16 else 50, 100
+
+    monkeypatch.setattr(connection_limits, "MemoryLimits", Limits)
+    monkeypatch.setattr(connection_limits, "MIN_LONG_CALLS", 1)
+    async with Node(config()) as node:
+        await node.wait_ready()
+        absent = await get(node, "kv/a")
+        waiting = [await block(node, "kv/a?", absent) for _ in range(16)]
+        assert (await get(node, "kv/a?index=1&wait=1s")).status == 429
+        await put(node, "kv/a", b"v")
+        assert {reply.status for reply in await asyncio.gather(*waiting)} == {200}
+
+
+@pytest.mark.parametrize("size", [10, 300_000])
+async def test_equal_queries_share_their_reads_and_keep_their_own_indexes(node: Node, size: int) -> None:
+    methods, path = node._http._consul._methods, "kv/a?recurse&stale&"  # noqa: SLF001  it counts the native calls
+    first = await get(node, path)
+    lasts = [first._replace(headers={"x-consul-index": str(first.version + (n % 3 << 32))}) for n in range(30)]
+    waiting = [await block(node, path, last) for last in lasts]
+    await put(node, "kv/a", b"v" * size)
+    replies = await asyncio.gather(*waiting)
+    assert methods.calls["/gossip.v1.KeyValueService/List"] == 3
+    assert {reply.body for reply in replies} == {(await get(node, path)).body}
+    assert [reply.version >> 32 for reply in replies] == [(last.version >> 32) + 1 for last in lasts]
+    await until(lambda: node.running.watchers.count == node.running.clients.responses.used == 0)
+
+
+async def test_a_query_without_room_for_its_response_gets_it_later(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    waiting = [await block(node, "kv/a?raw&", await get(node, "kv/a")) for _ in range(3)]
+    monkeypatch.setattr(response_budget, "MAX_RESPONSE_BYTES", 100_000)
+    await put(node, "kv/a", value := b"v" * 60_000)
+    assert [reply.body for reply in await asyncio.gather(*waiting)] == [value] * 3
+
+
+async def test_a_query_outlasts_the_equal_one_before_it_and_keeps_its_connection(node: Node) -> None:
+    first = await block(node, "kv/a?raw&", await get(node, "kv/a"))
+    reader, writer = await connect(node.http_address)
+    writer.write(b"GET /v1/kv/a?raw&index=1 HTTP/1.1\r\nhost: localhost\r\n\r\n")
+    await until(lambda: count_waiting(node) == 2)
+    first.cancel()
+    await until(lambda: count_waiting(node) == 1)
+    writer.write(b"GET /livez HTTP/1.1\r\nhost: localhost\r\nconnection: close\r\n\r\n")
+    await put(node, "kv/a", b"new")
+    assert b"\r\n\r\nnewHTTP/1.1 200 OK" in await reader.read()
+    writer.close()
+
+
+async def test_equal_queries_of_two_tokens_get_their_own_results(tmp_path: Path) -> None:
+    tokens = {name: new_token() for name in "ab"}
+    entries = (format_entry(name, token, Role.READ, {"prefixes": [name]}) for name, token in tokens.items())
+    (access := tmp_path / "access.toml").write_text("".join(entries))
+    async with Node(config(access_file=str(access))) as node:
+        await node.wait_ready()
+        empty = await get(node, "kv/?keys", x_consul_token=tokens["a"])
+        waiting = [await block(node, "kv/?keys&", empty, x_consul_token=token) for token in tokens.values()]
+        await node.kv.apply(put={"a": "1", "b": "2"})
+        assert [reply.document for reply in await asyncio.gather(*waiting)] == [["a"], ["b"]]
 
 
 async def test_a_token_has_its_native_permissions(tmp_path: Path) -> None:
