@@ -17,6 +17,7 @@ from gossip_grpc.core.broadcast import (
     GraftTimeout,
 )
 from gossip_grpc.core.messages import Graft, Have, Message, Prune, Records, Send
+from gossip_grpc.core.model.limits import LOCK_PREFIX
 from gossip_grpc.core.model.loop_lag import LoopLagDetector
 from gossip_grpc.core.model.records import Event, Kind, Member, Record
 from gossip_grpc.core.model.version_vector import Coverage
@@ -63,6 +64,19 @@ def test_held_records_wait_for_the_first_deadline_or_for_a_record_that_is_not_he
     node.hold_last_record(0.5)
     node.push_records([records[3]], None, 0.3)
     assert node.take_messages(0.3) == {"x": [Records(records[2:])]}
+
+
+def test_the_records_of_a_busy_lock_travel_together_and_delay_no_other_write() -> None:
+    node, holds = Node("x"), [register(f"{LOCK_PREFIX}a", "v", A, sequence) for sequence in range(1, 5)]
+    node.push_records(holds[:1], None, 0.0)
+    assert node.take_messages(0.0) == {"x": [Records(holds[:1])]}
+    for record, now in zip(holds[1:3], (0.011, 0.022), strict=True):
+        node.push_records([record], None, now)
+        assert node.take_messages(now) == {}
+    assert node.take_messages(0.04) == {"x": [Records(holds[1:3])]}
+    later = [holds[3], register("k", "v", A, 5)]
+    node.push_records(later, None, 0.051)
+    assert node.take_messages(0.051) == {"x": [Records(later)]}
 
 
 def test_a_node_that_was_alone_pushes_a_short_backlog_and_only_announces_a_long_one() -> None:

@@ -2,8 +2,7 @@
 
 import asyncio
 from collections import deque
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable
 from math import inf
 
 from gossip_grpc.errors import LimitError, Reason
@@ -25,6 +24,26 @@ MIN_RATE = 32.0
 
 WAIT_SHARE, WORK_SHARE = 0.4, 0.2
 """The share of its time for which a call waits here, and the share of the rest that it may expect to take."""
+
+
+class CountedCall:
+    """A call that `Admission` counts."""
+
+    def __init__(self, on_end: Callable[[str | None, bool], None], updated_key: str | None) -> None:
+        self._on_end: Callable[[str | None, bool], None] | None = on_end
+        self._updated_key = updated_key
+
+    def end(self, *, has_finished: bool = True) -> None:
+        """Stop counting the call. Only the first end has an effect."""
+        if (on_end := self._on_end) is not None:
+            self._on_end = None
+            on_end(self._updated_key, has_finished)
+
+    def __enter__(self) -> None:
+        pass
+
+    def __exit__(self, kind: object, *_: object) -> None:
+        self.end(has_finished=kind is None)
 
 
 class Admission:
@@ -90,16 +109,16 @@ class Admission:
         if self._waiting:
             self._waiting.popitem()[0].set_result(None)
 
-    @contextmanager
-    def count_call(self, updated_key: str | None = None) -> Iterator[None]:
-        """Count a call while it is in progress."""
+    def count_call(self, updated_key: str | None = None) -> CountedCall:
+        """Count a call, until the end of the result's `with` block."""
         self._change_count(updated_key, 1)
-        try:
-            yield
+        return CountedCall(self._end_call, updated_key)
+
+    def _end_call(self, updated_key: str | None, has_finished: bool) -> None:
+        if has_finished:
             self._finished_at.append(self._clock())
-        finally:
-            self._change_count(updated_key, -1)
-            self._wake_next()
+        self._change_count(updated_key, -1)
+        self._wake_next()
 
     def _change_count(self, updated_key: str | None, change: int) -> None:
         self._running += change

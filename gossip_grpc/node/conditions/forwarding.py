@@ -2,7 +2,7 @@
 
 import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import ExitStack, suppress
+from contextlib import suppress
 from contextvars import ContextVar, copy_context
 from functools import partial
 from math import inf
@@ -21,17 +21,17 @@ from gossip_grpc.core.conditional_call import (
     unknown_outcome_error,
 )
 from gossip_grpc.core.conditions.changes import Change, Decision, ReadProof
-from gossip_grpc.core.conditions.locks import MAX_LOCK_TTL, list_hold_records
+from gossip_grpc.core.conditions.locks import MAX_LOCK_TTL
 from gossip_grpc.core.model.records import Origin, Record
 from gossip_grpc.errors import LocalError, ProtocolError, Reason
-from gossip_grpc.gen.gossip.v1 import common_pb2, lock_pb2, peer_pb2
+from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Author
 from gossip_grpc.node.calls.bulk_writes import BULK_REQUEST_BYTES
 from gossip_grpc.node.calls.caller import Caller
 from gossip_grpc.node.calls.disk_monitor import DiskMonitor
 from gossip_grpc.node.calls.entry_pages import ConfirmedPage, ListingNode
 from gossip_grpc.node.calls.session_waits import DEFAULT_WAIT_TIMEOUT, MAX_DEADLINE_MARGIN, SessionWaits
-from gossip_grpc.node.conditions.admission import Admission
+from gossip_grpc.node.conditions.admission import Admission, CountedCall
 from gossip_grpc.node.conditions.lock_messages import build_lost_error
 from gossip_grpc.node.conditions.messages import (
     Request,
@@ -114,6 +114,11 @@ def _read_wait(call: peer_pb2.DecideRequest) -> float:
     return 0.0 if call.lock.token else min(max(wait.seconds + wait.nanos / 1e9, 0.0), MAX_LOCK_TTL / 1000)
 
 
+def _end_count(call: ConditionalCall, counted: CountedCall) -> None:
+    if call.finds_lock_taken():
+        counted.end()
+
+
 def _decode_proof(reply: peer_pb2.DecideResponse) -> ReadProof | None:
     if not reply.HasField("proof"):
         return None
@@ -127,6 +132,7 @@ class ConditionalWrites:
     def __init__(self, node: WritingNode, recorder: HistoryRecorder) -> None:
         self._recorder = recorder
         self._node = node
+        self._loop = asyncio.get_running_loop()
         self._admission = Admission(node.driver.now)
         self._reads = ReadSender(partial(self._serve, context=None), node.driver.background)
         self._sleepers = Sleepers()
@@ -172,31 +178,28 @@ class ConditionalWrites:
         if not (call.lock.token or call.HasField("unlock")):  # a holder has work, so it is never shed
             end = min(deadline, leaves_at or inf)
             await self._admission.wait_for_room(min(end, now + DEFAULT_WAIT_TIMEOUT) if wait else end, updated_key)
-        with ExitStack() as counted:
-            if not (wait and self._is_taken(call.lock)):  # a waiter is no load on the voters
-                counted.enter_context(self._admission.count_call(updated_key))
-                if wait:
-                    # unsupervised: it only ends the count
-                    timer = asyncio.get_running_loop().call_later(QUEUED_AFTER, self._end_count, call.lock, counted)
-                    counted.callback(timer.cancel)
-            if context is not None:
-                call.author.CopyFrom(node.identify_author(context))
-                call.connection = context.peer()
-            change = decode_call(call, node.limits)
-            node.resolve_durability(call.request.durability)
-            steps = self._build_call(change, served, node.config.node_id, leaves_at or inf).serve_client()
-            return await self._respond(await self._run_steps(steps, served), served)
+        if context is not None:
+            call.author.CopyFrom(node.identify_author(context))
+            call.connection = context.peer()
+        change = decode_call(call, node.limits)
+        node.resolve_durability(call.request.durability)
+        conditional = self._build_call(change, served, node.config.node_id, leaves_at or inf)
+        if conditional.finds_lock_taken():  # a waiter is no load on the voters
+            return await self._respond(await self._run_steps(conditional.serve_client(), served), served)
+        counted, timer = self._admission.count_call(updated_key), None
+        if wait:
+            # unsupervised: it only ends the count
+            timer = self._loop.call_later(QUEUED_AFTER, _end_count, conditional, counted)
+        try:
+            with counted:
+                return await self._respond(await self._run_steps(conditional.serve_client(), served), served)
+        finally:
+            if timer is not None:
+                timer.cancel()
 
     async def _add_page(self, served: _Served) -> _Served:
         await (page := ConfirmedPage(self._node, served.call.list, served.call.readable)).admit()
         return served._replace(page=page)
-
-    def _is_taken(self, lock: lock_pb2.LockServiceLockRequest) -> bool:
-        return bool(list_hold_records(self._node.engine.store, lock.name, self._node.driver.now()))
-
-    def _end_count(self, lock: lock_pb2.LockServiceLockRequest, counted: ExitStack) -> None:
-        if self._is_taken(lock):
-            counted.close()
 
     async def count_waiters(self, names: list[str]) -> Mapping[str, int]:
         """Ask the deciding member how many clients wait for some locks. The result lacks those that it cannot tell."""

@@ -408,7 +408,8 @@ class Storage:
         due = time.monotonic() + delay
         if self._pending.ticket and due < self._pending.due:
             self._pending.due = due
-            self._wake.notify()
+            if delay < CHECK_INTERVAL:  # otherwise the thread wakes in time by itself
+                self._wake.notify()
 
     @property
     def _commit_due(self) -> float:
@@ -643,7 +644,7 @@ class Storage:
         """Wait until the pending changes are due or, if there are none, until the files need a check."""
         self._wake.wait_for(lambda: self._pending.ticket or self._closing, CHECK_INTERVAL)
         while self._pending.ticket and not self._closing and (delay := self._commit_due - time.monotonic()) > 0:
-            self._wake.wait(min(delay, COMMIT_DELAY))
+            self._wake.wait(min(delay, CHECK_INTERVAL))
 
     def _commit_batch(self, batch: Commit, *, closing: bool) -> None:
         head = self._next_head(batch, closing=closing)

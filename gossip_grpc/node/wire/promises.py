@@ -1,5 +1,7 @@
 """Converts the requests and votes of conditional writes to and from protobuf."""
 
+from functools import lru_cache
+
 from gossip_grpc.core.model.lamport import LamportClock
 from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Vote, VoteRequest
 from gossip_grpc.core.model.records import Kind
@@ -7,6 +9,9 @@ from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.node.wire.common import decode_origin, encode_origin, malformed_error
 from gossip_grpc.node.wire.digests import MAX_MESSAGE_BYTES
 from gossip_grpc.node.wire.records import decode_records, encode_records
+
+CACHED_VERSIONS = 2
+"""Each request and each vote has the voters, which rarely change."""
 
 
 def encode_vote_request(request: VoteRequest) -> peer_pb2.VoteRequest:
@@ -64,7 +69,7 @@ def decode_group(message: peer_pb2.WriteGroup) -> Group:
 
 
 def _decode_checked_group(message: peer_pb2.VoteRequest | peer_pb2.Vote, field: str) -> Group:
-    if field not in {descriptor.name for descriptor, _ in message.ListFields()}:
+    if not message.HasField(field):  # type: ignore[arg-type]  # each of the two messages has its own name for it
         raise malformed_error(f"vote.{field}", "a group", "none")
     group = decode_group(getattr(message, field))
     if group.position > message.ceiling:
@@ -78,8 +83,9 @@ def _check_range(message: peer_pb2.VoteRequest | peer_pb2.Vote, unix_time: float
         raise malformed_error("vote.floor", "at most the ceiling", str(message.floor))
 
 
+@lru_cache(maxsize=CACHED_VERSIONS)
 def encode_site_voters(voters: SiteVoters) -> peer_pb2.SiteVoters:
-    """Encode a version of a site's voters."""
+    """Encode a version of a site's voters. Do not modify the result."""
     return peer_pb2.SiteVoters(
         clock=voters.clock, current=map(encode_origin, voters.current), former=map(encode_origin, voters.former)
     )
@@ -88,6 +94,12 @@ def encode_site_voters(voters: SiteVoters) -> peer_pb2.SiteVoters:
 def decode_site_voters(message: peer_pb2.SiteVoters, unix_time: float) -> SiteVoters:
     """Validate and decode a version of a site's voters, like `decode_vote_request`."""
     LamportClock.check_plausible(message.clock, unix_time)
+    return _decode_site_voters(message.SerializeToString())
+
+
+@lru_cache(maxsize=CACHED_VERSIONS)
+def _decode_site_voters(raw: bytes) -> SiteVoters:
+    message = peer_pb2.SiteVoters.FromString(raw)
     current, former = (
         tuple(sorted({decode_origin(origin, "vote.voters") for origin in origins}))
         for origins in (message.current, message.former)
