@@ -169,7 +169,7 @@ async def iter_batches_async[T, R](
 
 def _in_chunks(stream: Stream[Any]) -> Stream[Any]:
     """Let a snapshot reach its reader in chunks, because passing on an event costs as much as decoding it."""
-    return replace(stream, read_batch=stream.read_snapshot)
+    return replace(stream, read_columns=stream.read_snapshot)
 
 
 def _as_list[T](event: T | SnapshotEvents[T]) -> list[T]:

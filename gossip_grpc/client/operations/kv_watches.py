@@ -1,6 +1,5 @@
 """The watch of keys. Its result types take long to define, so `kv.py` is without them."""
 
-from collections.abc import Sequence
 from dataclasses import replace
 from typing import Any, cast
 
@@ -11,6 +10,7 @@ from gossip_grpc.client.calls import (
     Stream,
     resumable_stream,
 )
+from gossip_grpc.client.operations.entry_columns import read_entry_columns, read_or_default
 from gossip_grpc.client.operations.fields import (
     enum_reader,
     read_dot,
@@ -18,7 +18,7 @@ from gossip_grpc.client.operations.fields import (
     read_time,
     read_value,
 )
-from gossip_grpc.client.operations.kv import read_entries, read_entry
+from gossip_grpc.client.operations.kv import read_entry
 from gossip_grpc.client.results import (
     KeyValueEvent,
     KeyValueEventKind,
@@ -74,16 +74,13 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
     return cast("KeyValueEvent", event)
 
 
-def _read_snapshot(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) -> SnapshotEvents[KeyValueEvent] | None:
-    """Decode a batch if it has only SNAPSHOT events, whose entries imply their other fields."""
-    messages = [response.entry for response in batch if response.kind == kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT]
-    if len(messages) < len(batch):
-        return None
+def _read_snapshot(columns: kv_pb2.EntryColumns) -> SnapshotEvents[KeyValueEvent]:
     events, kind = SnapshotEvents[KeyValueEvent](), KeyValueEventKind.SNAPSHOT
-    for entry, response in zip(read_entries(messages), batch, strict=True):
+    root_clocks = read_or_default(columns, columns.root_clocks, 0)
+    for entry, root_clock in zip(read_entry_columns(columns), root_clocks, strict=True):
         event: Any = _UnfrozenEvent()
         event.kind, event.key, event.entry = kind, entry.key, entry
-        event.dot, event.clock, event.root_clock = entry.dot, entry.clock, response.root_clock
+        event.dot, event.clock, event.root_clock = entry.dot, entry.clock, root_clock
         event.token = event.cause = ""
         event.old_value = event.happened_at = event.sync = None
         event.old_value_omitted = event.batch_continues = False

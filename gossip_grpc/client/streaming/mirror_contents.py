@@ -11,14 +11,14 @@ Reads omit a key once its expiry time has passed on this machine's clock, becaus
 import threading
 import time
 from collections import OrderedDict
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from contextlib import contextmanager
 from math import inf
-from sys import intern
 from typing import Any, NamedTuple
 
 from gossip_grpc.client.calls import RequestStream
-from gossip_grpc.client.operations.fields import read_dot, read_seconds, read_time, read_value
+from gossip_grpc.client.operations.entry_columns import read_expiries, read_or_default, read_values, read_writers
+from gossip_grpc.client.operations.fields import read_dot, read_time, read_value
 from gossip_grpc.client.results import Dot, KeyValueEvent, KeyValueEventKind, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.process.runtime.process import ProcessLocal
@@ -58,21 +58,16 @@ class SnapshotChunk(NamedTuple):
     token: str = ""
 
 
-def read_snapshot_chunk(batch: Sequence[kv_pb2.KeyValueServiceWatchResponse]) -> SnapshotChunk | None:
-    """Decode a batch of a watch if it has only SNAPSHOT events. Returns None for any other batch."""
-    values: dict[str, Value] = {}
-    versions: dict[str, _FlatVersion] = {}
-    expiries: dict[str, float] = {}
-    for response in batch:
-        if response.kind != kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT:
-            return None
-        key, entry, dot = response.key, response.entry, response.dot
-        value, writer = entry.value, dot.origin
-        if entry.HasField("expire_time"):
-            expiries[key] = read_seconds(entry.expire_time)
-        values[key] = value.text or read_value(value)
-        versions[key] = intern(writer.node_id), writer.generation, dot.sequence, response.root_clock, response.clock
-    return SnapshotChunk(values, versions, expiries)
+def read_snapshot_chunk(columns: kv_pb2.EntryColumns) -> SnapshotChunk:
+    """Decode a chunk of a watch's snapshot."""
+    keys, root_clocks = columns.keys[:], read_or_default(columns, columns.root_clocks, 0)
+    node_ids, generations = zip(*read_writers(columns), strict=True)
+    versions = zip(node_ids, generations, columns.sequences[:], root_clocks, columns.clocks[:], strict=True)
+    return SnapshotChunk(
+        dict(zip(keys, read_values(columns), strict=True)),
+        dict(zip(keys, versions, strict=True)),
+        {key: at for key, at in zip(keys, read_expiries(columns), strict=True) if at is not None},
+    )
 
 
 class AcknowledgedWrite(NamedTuple):

@@ -141,7 +141,7 @@ class _BaseMirror(BaseBackgroundStream[_WatchItem], Mapping[str, Value]):
         self._open.add(self)
         self._delay = CallbackDelay()  # a fork may have interrupted a callback
         self._incoming, self._collector = Replica(), BatchCollector()
-        return replace(self._watch, waiting=self._waiting, read_batch=read_snapshot_chunk)
+        return replace(self._watch, waiting=self._waiting, read_columns=read_snapshot_chunk)
 
     def _on_stopped(self) -> None:
         self._open.discard(self)

@@ -144,6 +144,8 @@ class ResumableStream[T]:
         for option in _COMPACT_ENCODINGS:
             if option in request.DESCRIPTOR.fields_by_name:
                 setattr(request, option, True)
+        if self._stream.read_columns is not None:
+            request.allow_columns = True
         if self._hides_sync:
             request.report_sync = True
         if self._pacer.interval:
@@ -153,9 +155,9 @@ class ResumableStream[T]:
     def on_response(self, target: Target, response: Message) -> Iterator[T]:
         """Yield the events that the caller should receive for a message."""
         self.liveness.on_response(response, time.monotonic())
-        batch, read_batch = getattr(response, "batch", ()), self._stream.read_batch
-        if batch and read_batch is not None and (item := read_batch(batch)) is not None:
-            yield from self._on_event(target, item)
+        batch, read_columns = getattr(response, "batch", ()), self._stream.read_columns
+        if read_columns is not None and response.HasField("columns"):
+            yield from self._on_event(target, read_columns(cast("Any", response).columns))
         elif batch or not (is_empty(response) or (self._hides_sync and _is_sync_event(response))):
             for part in batch or [response]:
                 yield from self._on_event(target, self._stream.read(part))

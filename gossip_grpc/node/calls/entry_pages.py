@@ -16,6 +16,7 @@ from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.key_views import LAST_RESERVED
 from gossip_grpc.node.wire.common import refill_entry
+from gossip_grpc.node.wire.entry_columns import estimate_row_bytes, fill_columns
 
 _Request = kv_pb2.KeyValueServiceListRequest
 _Page = kv_pb2.KeyValueServiceListResponse
@@ -50,9 +51,9 @@ async def read_entry_page(node: ListingNode, cache: EncodedKeyCache, request: _R
     elif not (records := _collect_records(node, parts, last or LAST_RESERVED, limit)):
         return _Page()
     else:
-        if (encoded := cache.find_message(limit, records)) is None:
+        if (encoded := cache.find_message(scope := (limit, request.allow_columns), records)) is None:
             encoded = await _encode_page([(record.slot, record) for record in records], limit, request)
-            cache.add_message(limit, records, encoded)
+            cache.add_message(scope, records, encoded)
         page, following = encoded
         if following is not None:
             page = _Page()  # the token is this listing's own
@@ -96,7 +97,8 @@ async def _admit_request(node: ListingNode, request: _Request) -> tuple[PageStar
 
 def _add_token(node: ListingNode, request: _Request, start: PageStart, page: _Page) -> _Page:
     listed = ListedData((Kind.REGISTER,), request.prefix)
-    page.next_page_token = node.page_tokens.issue_token(start, page.entries[-1].key.encode(), listed)
+    last = page.entries[-1].key if page.entries else page.columns.keys[-1]
+    page.next_page_token = node.page_tokens.issue_token(start, last.encode(), listed)
     return page
 
 
@@ -174,6 +176,22 @@ def _iter_items(
 
 async def _encode_page(items: list[_Item], limit: int, request: _Request) -> tuple[_Page, str | None]:
     """Return a page of as many items as fit, without a token, and the first key that did not fit."""
+    encode = (
+        _encode_columns if request.allow_columns and not (request.separator or request.keys_only) else _encode_entries
+    )
+    page, following = await encode(items, limit, request)
+    page.options_applied = _has_options(request)
+    return page, following
+
+
+async def _encode_columns(items: list[_Item], limit: int, _: _Request) -> tuple[_Page, str | None]:
+    records, page = ((key, record) for key, record in items if record is not None), _Page()
+    fitting, following = await fill_page(lambda _: records, None, limit, estimate_row_bytes)
+    fill_columns(page.columns, [record for _, record in fitting])
+    return page, following
+
+
+async def _encode_entries(items: list[_Item], limit: int, request: _Request) -> tuple[_Page, str | None]:
     with_value, without_value, keys_only = _Page(), _Page(), request.keys_only
     filled = refill_entry(with_value.entries.add(), [record for _, record in items if record is not None])
     name = without_value.entries.add()
@@ -189,6 +207,4 @@ async def _encode_page(items: list[_Item], limit: int, request: _Request) -> tup
 
     encoded = encode_entries()
     fitting, following = await fill_page(lambda _: encoded, None, limit, len)
-    page = _Page.FromString(b"".join([data for _, data in fitting]))
-    page.options_applied = _has_options(request)
-    return page, following
+    return _Page.FromString(b"".join([data for _, data in fitting])), following

@@ -21,16 +21,18 @@ MAX_BATCH_PAUSE = 0.4
 class PackedResponses:
     """Responses that were built inside their batch, so that a watcher which allows batches needs no copy of them.
 
+    A message without a batch is the only response.
+
     Attributes:
         messages: the messages for such a watcher.
         size: their bytes.
     """
 
     def __init__(self, message: Any, size: int) -> None:
-        self._responses: Iterable[Any] = message.batch
+        self._responses: Iterable[Any] = message.batch or [message]
         self.size = size
         is_batch = len(message.batch) > 1 and self.size <= MAX_BATCH_MESSAGE_BYTES
-        self.messages: list[Any] = [message] if is_batch else list(message.batch)
+        self.messages: list[Any] = [message] if is_batch else list(self._responses)
 
     def __iter__(self) -> Iterator[Any]:
         return iter(self._responses)

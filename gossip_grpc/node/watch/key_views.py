@@ -21,6 +21,7 @@ from gossip_grpc.node.watch.log import LogEntry, ResponseCache, continues_batch
 from gossip_grpc.node.watch.markers import CHUNK_BYTES, ITEM_BYTES, Markers
 from gossip_grpc.node.wire import common, digests
 from gossip_grpc.node.wire.common import encode_moment
+from gossip_grpc.node.wire.entry_columns import fill_columns
 
 CHUNK_ITEMS = 500
 """Maximum number of keys or set elements in one snapshot chunk."""
@@ -98,9 +99,16 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
     kind = RegisterUpdate
 
     def __init__(
-        self, store: Store, prefix: str, cache: EncodedKeyCache | None = None, parts: tuple[str, ...] = ()
+        self,
+        store: Store,
+        prefix: str,
+        cache: EncodedKeyCache | None = None,
+        parts: tuple[str, ...] = (),
+        *,
+        in_columns: bool = False,
     ) -> None:
         super().__init__(store, prefix, parts)
+        self._encode_chunk = _encode_snapshot_columns if in_columns else _encode_snapshot_entries
         self._cache = cache or EncodedKeyCache()
 
     def snapshot_chunks(self) -> Iterator[Iterable[kv_pb2.KeyValueServiceWatchResponse]]:
@@ -112,12 +120,12 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
     def _read_chunk(self, prefix: str) -> Iterable[kv_pb2.KeyValueServiceWatchResponse] | None:
         if not (records := self._store.registers.read_range(prefix, self._reached or "", CHUNK_ITEMS, CHUNK_BYTES)):
             return None
-        chunk: PackedResponses | None = self._cache.find_message("snapshot", records)
+        chunk: PackedResponses | None = self._cache.find_message(self._encode_chunk, records)
         if not try_reserve_room(chunk.size if chunk else _estimate_chunk(records)):
             return ()
         self._reached = str(records[-1].slot)
         if chunk is None:
-            self._cache.add_message("snapshot", records, chunk := _encode_snapshot_entries(records))
+            self._cache.add_message(self._encode_chunk, records, chunk := self._encode_chunk(records))
         return chunk
 
     def change_responses(
@@ -269,6 +277,12 @@ def _encode_snapshot_entries(records: list[Record]) -> PackedResponses:
         parts.append(message.SerializeToString())
     data = b"".join(parts)
     return PackedResponses(message.FromString(data), len(data))
+
+
+def _encode_snapshot_columns(records: list[Record]) -> PackedResponses:
+    message = kv_pb2.KeyValueServiceWatchResponse(kind=kv_pb2.KEY_VALUE_EVENT_KIND_SNAPSHOT)
+    fill_columns(message.columns, records)
+    return PackedResponses(message, message.ByteSize())
 
 
 def _encode_snapshot_element(key: str, place: SortKey) -> set_pb2.SetServiceWatchResponse:

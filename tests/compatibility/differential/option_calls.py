@@ -280,6 +280,8 @@ def use_new_fields(node):
     node.call("KeyValueService.Apply", "with flags", puts=[flagged])
     use_new_batches(node)
     node.call("KeyValueService.List", "linearizable", prefix="new/flags", linearizable=True)
+    node.call("KeyValueService.List", "in columns", prefix="new/flags", allow_columns=True)
+    node.call("KeyValueService.Watch", "in columns", 2, prefix="new/flags", allow_columns=True)
     registration = {"service": "new", "address": "127.0.0.1", "port": 9005, "holder": "unique"}
     node.call("DiscoveryService.Hold", "with a unique holder", 1, registration=registration, is_holder_unique=True)
     node.call("KeyValueService.List", "one level", separator="/", keys_only=True, reverse=True)

@@ -5,25 +5,33 @@ import pickle
 from contextlib import aclosing
 from dataclasses import FrozenInstanceError
 from pathlib import Path
-from typing import Any
+from typing import Any, cast
 
 import pytest
+from hypothesis import given
+from hypothesis import strategies as st
 
 from gossip_grpc import AsyncClient, Client, Node
 from gossip_grpc.client import Dot, Entry, PermissionDeniedError
 from gossip_grpc.client.operations import kv_watches
 from gossip_grpc.client.streaming.mirror_contents import AcknowledgedWrite, Replica, read_snapshot_chunk
-from gossip_grpc.core.model.records import Kind, Lease, Record
+from gossip_grpc.core.model.records import Kind, Lease, Lineage, Record, make_record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import kv_pb2
+from gossip_grpc.node.calls.pages import PAGE_BYTES
 from gossip_grpc.node.watch import encoded_keys, key_views
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.key_views import KeyValueView
 from gossip_grpc.node.wire.common import encode_dot, encode_entry
+from gossip_grpc.node.wire.entry_columns import estimate_row_bytes, fill_columns
 from gossip_grpc.process.security.access import Role, format_entry
 from tests.support.nodes import config, servicers, take, until
 from tests.support.processes import DEADLINE
 from tests.support.samples import A, B, register
+
+VALUES = st.sampled_from(["", "é", b"", b"\xff"])
+CONTENTS = VALUES | st.builds(Lease, VALUES, st.sampled_from([0, 1_799_000_000_123]), st.booleans(), st.just(0))
+LINEAGES = st.none() | st.builds(Lineage, st.just(3), st.just(A), flags=st.sampled_from([0, 2**64 - 1]))
 
 
 async def read_keys(client: AsyncClient, prefix: str = "") -> dict[str, Any]:
@@ -179,6 +187,46 @@ def test_no_field_of_a_key_shows_in_the_next_one() -> None:
     ]
 
 
+@given(st.lists(st.tuples(st.sampled_from([A, B]), CONTENTS, LINEAGES), min_size=1, max_size=5))
+def test_columns_and_messages_give_the_same_events(writes: list[Any]) -> None:
+    records = [
+        make_record(Kind.REGISTER, f"ké{number}", origin, number, 10 + number, content, lineage)
+        for number, (origin, content, lineage) in enumerate(writes, 1)
+    ]
+    stream, columns = kv_watches.watch_entries(), kv_pb2.EntryColumns()
+    events = [stream.read(one) for one in key_views._encode_snapshot_entries(records)]  # noqa: SLF001  as above
+    fill_columns(columns, records)
+    assert stream.read_snapshot is not None
+    assert stream.read_snapshot(columns) == events
+    assert columns.ByteSize() <= sum(map(estimate_row_bytes, records))
+    chunk = read_snapshot_chunk(columns)
+    assert chunk.values == {one.key: one.entry.value for one in events if one.entry}
+    assert chunk.expiries == {one.key: one.entry.expires_at for one in events if one.entry and one.entry.expires_at}
+    assert chunk.versions == {
+        one.key: (*one.dot.origin, one.dot.sequence, one.root_clock, one.clock) for one in events if one.dot
+    }
+
+
+async def test_only_a_caller_that_allows_columns_gets_them(node: Node) -> None:
+    await node.kv.put_many({"a": "1", "b": "2"})
+    servicer = servicers(node).kv
+    for allow_columns in (True, False, True):  # the cache must keep the two forms apart
+        page = await servicer.List(kv_pb2.KeyValueServiceListRequest(allow_columns=allow_columns), None)
+        chunk = await anext(
+            watch := servicer.Watch(kv_pb2.KeyValueServiceWatchRequest(allow_columns=allow_columns), None)
+        )
+        await cast("Any", watch).aclose()
+        assert (len(page.entries), chunk.key) == ((0, "") if allow_columns else (2, "a"))
+        assert page.columns.keys == chunk.columns.keys == ["a", "b"] * allow_columns
+
+
+async def test_a_page_of_columns_is_bounded_in_bytes(node: Node) -> None:
+    await node.kv.put_many({f"k{number}": "€" * 100_000 for number in range(8)})
+    page = await servicers(node).kv.List(kv_pb2.KeyValueServiceListRequest(allow_columns=True), None)
+    assert (len(page.columns.keys), page.ByteSize() <= PAGE_BYTES) == (3, True)
+    assert len([entry async for entry in node.kv.list()]) == 8
+
+
 @pytest.mark.parametrize(
     ("writer", "sequence", "clock", "is_included"),
     [(A, 7, 50, True), (A, 8, 50, False), (B, 99, 50, True), (B, 1, 51, False)],
@@ -188,9 +236,8 @@ def test_a_chunk_tells_which_acknowledged_writes_it_includes(
 ) -> None:
     store, replica = Store(B), Replica()
     store.merge([register("a", "1", A, 7, clock=50)], 0.0)
-    chunk = read_snapshot_chunk(list(next(KeyValueView(store, "").snapshot_chunks())))
-    assert chunk is not None
-    replica.add_chunk(chunk)
+    (response,) = next(KeyValueView(store, "", in_columns=True).snapshot_chunks())
+    replica.add_chunk(read_snapshot_chunk(response.columns))
     assert replica.has_write(AcknowledgedWrite("a", "2", Dot(writer, sequence), clock, 0.0)) == is_included
 
 

@@ -216,6 +216,152 @@ func (x *Entry) GetFlags() uint64 {
 	return 0
 }
 
+// Many entries, with a list for each field of Entry. A list of numbers or booleans has one item for each key, or none
+// if all would be 0 or false.
+type EntryColumns struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The keys.
+	Keys []string `protobuf:"bytes,1,rep,name=keys,proto3" json:"keys,omitempty"`
+	// Whether the key's value is the next item of `data`. Otherwise it is the next one of `texts`.
+	IsData []bool `protobuf:"varint,2,rep,packed,name=is_data,json=isData,proto3" json:"is_data,omitempty"`
+	// The values that are text, in the order of their keys.
+	Texts []string `protobuf:"bytes,3,rep,name=texts,proto3" json:"texts,omitempty"`
+	// The values that are bytes, in the order of their keys.
+	Data [][]byte `protobuf:"bytes,4,rep,name=data,proto3" json:"data,omitempty"`
+	// The distinct origins of the dots.
+	Origins []*Origin `protobuf:"bytes,5,rep,name=origins,proto3" json:"origins,omitempty"`
+	// The origin of the key's dot, as an index into `origins`.
+	OriginIndexes []uint32 `protobuf:"varint,6,rep,packed,name=origin_indexes,json=originIndexes,proto3" json:"origin_indexes,omitempty"`
+	// The sequence of the key's dot.
+	Sequences []uint64 `protobuf:"varint,7,rep,packed,name=sequences,proto3" json:"sequences,omitempty"`
+	// As in Entry.
+	Clocks []uint64 `protobuf:"varint,8,rep,packed,name=clocks,proto3" json:"clocks,omitempty"`
+	// The entry's `expire_time`, as Unix time in milliseconds; 0 if it does not expire.
+	ExpireUnixMilliseconds []uint64 `protobuf:"varint,9,rep,packed,name=expire_unix_milliseconds,json=expireUnixMilliseconds,proto3" json:"expire_unix_milliseconds,omitempty"`
+	// As in Entry.
+	NodeBound []bool `protobuf:"varint,10,rep,packed,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
+	// As in Entry.
+	Flags []uint64 `protobuf:"varint,11,rep,packed,name=flags,proto3" json:"flags,omitempty"`
+	// As in the response of Watch.
+	RootClocks    []uint64 `protobuf:"varint,12,rep,packed,name=root_clocks,json=rootClocks,proto3" json:"root_clocks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *EntryColumns) Reset() {
+	*x = EntryColumns{}
+	mi := &file_gossip_v1_kv_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *EntryColumns) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*EntryColumns) ProtoMessage() {}
+
+func (x *EntryColumns) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_kv_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use EntryColumns.ProtoReflect.Descriptor instead.
+func (*EntryColumns) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *EntryColumns) GetKeys() []string {
+	if x != nil {
+		return x.Keys
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetIsData() []bool {
+	if x != nil {
+		return x.IsData
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetTexts() []string {
+	if x != nil {
+		return x.Texts
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetData() [][]byte {
+	if x != nil {
+		return x.Data
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetOrigins() []*Origin {
+	if x != nil {
+		return x.Origins
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetOriginIndexes() []uint32 {
+	if x != nil {
+		return x.OriginIndexes
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetSequences() []uint64 {
+	if x != nil {
+		return x.Sequences
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetClocks() []uint64 {
+	if x != nil {
+		return x.Clocks
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetExpireUnixMilliseconds() []uint64 {
+	if x != nil {
+		return x.ExpireUnixMilliseconds
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetNodeBound() []bool {
+	if x != nil {
+		return x.NodeBound
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetFlags() []uint64 {
+	if x != nil {
+		return x.Flags
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetRootClocks() []uint64 {
+	if x != nil {
+		return x.RootClocks
+	}
+	return nil
+}
+
 // Request of Get.
 type KeyValueServiceGetRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -234,7 +380,7 @@ type KeyValueServiceGetRequest struct {
 
 func (x *KeyValueServiceGetRequest) Reset() {
 	*x = KeyValueServiceGetRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[1]
+	mi := &file_gossip_v1_kv_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -246,7 +392,7 @@ func (x *KeyValueServiceGetRequest) String() string {
 func (*KeyValueServiceGetRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceGetRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[1]
+	mi := &file_gossip_v1_kv_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -259,7 +405,7 @@ func (x *KeyValueServiceGetRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceGetRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceGetRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{1}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *KeyValueServiceGetRequest) GetKey() string {
@@ -298,7 +444,7 @@ type KeyValueServiceGetManyRequest struct {
 
 func (x *KeyValueServiceGetManyRequest) Reset() {
 	*x = KeyValueServiceGetManyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[2]
+	mi := &file_gossip_v1_kv_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -310,7 +456,7 @@ func (x *KeyValueServiceGetManyRequest) String() string {
 func (*KeyValueServiceGetManyRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceGetManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[2]
+	mi := &file_gossip_v1_kv_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -323,7 +469,7 @@ func (x *KeyValueServiceGetManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceGetManyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceGetManyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *KeyValueServiceGetManyRequest) GetKeys() []string {
@@ -360,7 +506,7 @@ type KeyValueServiceGetManyResponse struct {
 
 func (x *KeyValueServiceGetManyResponse) Reset() {
 	*x = KeyValueServiceGetManyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[3]
+	mi := &file_gossip_v1_kv_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -372,7 +518,7 @@ func (x *KeyValueServiceGetManyResponse) String() string {
 func (*KeyValueServiceGetManyResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceGetManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[3]
+	mi := &file_gossip_v1_kv_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -385,7 +531,7 @@ func (x *KeyValueServiceGetManyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceGetManyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceGetManyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *KeyValueServiceGetManyResponse) GetEntries() []*Entry {
@@ -417,7 +563,7 @@ type KeyValueServiceGetResponse struct {
 
 func (x *KeyValueServiceGetResponse) Reset() {
 	*x = KeyValueServiceGetResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[4]
+	mi := &file_gossip_v1_kv_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -429,7 +575,7 @@ func (x *KeyValueServiceGetResponse) String() string {
 func (*KeyValueServiceGetResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceGetResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[4]
+	mi := &file_gossip_v1_kv_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -442,7 +588,7 @@ func (x *KeyValueServiceGetResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceGetResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceGetResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *KeyValueServiceGetResponse) GetEntry() *Entry {
@@ -492,7 +638,7 @@ type KeyValueServicePutRequest struct {
 
 func (x *KeyValueServicePutRequest) Reset() {
 	*x = KeyValueServicePutRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[5]
+	mi := &file_gossip_v1_kv_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -504,7 +650,7 @@ func (x *KeyValueServicePutRequest) String() string {
 func (*KeyValueServicePutRequest) ProtoMessage() {}
 
 func (x *KeyValueServicePutRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[5]
+	mi := &file_gossip_v1_kv_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -517,7 +663,7 @@ func (x *KeyValueServicePutRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *KeyValueServicePutRequest) GetKey() string {
@@ -584,7 +730,7 @@ type KeyValueServicePutResponse struct {
 
 func (x *KeyValueServicePutResponse) Reset() {
 	*x = KeyValueServicePutResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[6]
+	mi := &file_gossip_v1_kv_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -596,7 +742,7 @@ func (x *KeyValueServicePutResponse) String() string {
 func (*KeyValueServicePutResponse) ProtoMessage() {}
 
 func (x *KeyValueServicePutResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[6]
+	mi := &file_gossip_v1_kv_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -609,7 +755,7 @@ func (x *KeyValueServicePutResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *KeyValueServicePutResponse) GetSession() *Session {
@@ -649,7 +795,7 @@ type KeyValueServiceDeleteRequest struct {
 
 func (x *KeyValueServiceDeleteRequest) Reset() {
 	*x = KeyValueServiceDeleteRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[7]
+	mi := &file_gossip_v1_kv_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -661,7 +807,7 @@ func (x *KeyValueServiceDeleteRequest) String() string {
 func (*KeyValueServiceDeleteRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[7]
+	mi := &file_gossip_v1_kv_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -674,7 +820,7 @@ func (x *KeyValueServiceDeleteRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceDeleteRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *KeyValueServiceDeleteRequest) GetKey() string {
@@ -714,7 +860,7 @@ type KeyValueServiceDeleteResponse struct {
 
 func (x *KeyValueServiceDeleteResponse) Reset() {
 	*x = KeyValueServiceDeleteResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[8]
+	mi := &file_gossip_v1_kv_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -726,7 +872,7 @@ func (x *KeyValueServiceDeleteResponse) String() string {
 func (*KeyValueServiceDeleteResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[8]
+	mi := &file_gossip_v1_kv_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -739,7 +885,7 @@ func (x *KeyValueServiceDeleteResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceDeleteResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *KeyValueServiceDeleteResponse) GetSession() *Session {
@@ -781,7 +927,7 @@ type KeyValueServiceTouchRequest struct {
 
 func (x *KeyValueServiceTouchRequest) Reset() {
 	*x = KeyValueServiceTouchRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	mi := &file_gossip_v1_kv_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -793,7 +939,7 @@ func (x *KeyValueServiceTouchRequest) String() string {
 func (*KeyValueServiceTouchRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceTouchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[9]
+	mi := &file_gossip_v1_kv_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -806,7 +952,7 @@ func (x *KeyValueServiceTouchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceTouchRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceTouchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *KeyValueServiceTouchRequest) GetKey() string {
@@ -854,7 +1000,7 @@ type KeyValueServiceTouchResponse struct {
 
 func (x *KeyValueServiceTouchResponse) Reset() {
 	*x = KeyValueServiceTouchResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	mi := &file_gossip_v1_kv_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -866,7 +1012,7 @@ func (x *KeyValueServiceTouchResponse) String() string {
 func (*KeyValueServiceTouchResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceTouchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[10]
+	mi := &file_gossip_v1_kv_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -879,7 +1025,7 @@ func (x *KeyValueServiceTouchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceTouchResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceTouchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *KeyValueServiceTouchResponse) GetSession() *Session {
@@ -935,14 +1081,16 @@ type KeyValueServiceListRequest struct {
 	Reverse bool `protobuf:"varint,8,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	// Whether the site's voters confirm each page, as in Get. The site must decide all keys with the prefix. A key with a
 	// TTL is left out from its `expire_time` on. Fails with INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
-	Linearizable  bool `protobuf:"varint,9,opt,name=linearizable,proto3" json:"linearizable,omitempty"`
+	Linearizable bool `protobuf:"varint,9,opt,name=linearizable,proto3" json:"linearizable,omitempty"`
+	// Whether the node may respond with `columns` in place of `entries`, which costs far less CPU. Default: false.
+	AllowColumns  bool `protobuf:"varint,10,opt,name=allow_columns,json=allowColumns,proto3" json:"allow_columns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyValueServiceListRequest) Reset() {
 	*x = KeyValueServiceListRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[11]
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -954,7 +1102,7 @@ func (x *KeyValueServiceListRequest) String() string {
 func (*KeyValueServiceListRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[11]
+	mi := &file_gossip_v1_kv_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -967,7 +1115,7 @@ func (x *KeyValueServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceListRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *KeyValueServiceListRequest) GetPrefix() string {
@@ -1033,6 +1181,13 @@ func (x *KeyValueServiceListRequest) GetLinearizable() bool {
 	return false
 }
 
+func (x *KeyValueServiceListRequest) GetAllowColumns() bool {
+	if x != nil {
+		return x.AllowColumns
+	}
+	return false
+}
+
 // Response of List.
 type KeyValueServiceListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1044,13 +1199,15 @@ type KeyValueServiceListResponse struct {
 	OptionsApplied bool `protobuf:"varint,3,opt,name=options_applied,json=optionsApplied,proto3" json:"options_applied,omitempty"`
 	// Confirms `linearizable`, which a node of the last release ignores.
 	IsLinearizable bool `protobuf:"varint,4,opt,name=is_linearizable,json=isLinearizable,proto3" json:"is_linearizable,omitempty"`
-	unknownFields  protoimpl.UnknownFields
-	sizeCache      protoimpl.SizeCache
+	// With `allow_columns`: the entries, if `entries` is empty.
+	Columns       *EntryColumns `protobuf:"bytes,5,opt,name=columns,proto3" json:"columns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyValueServiceListResponse) Reset() {
 	*x = KeyValueServiceListResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1062,7 +1219,7 @@ func (x *KeyValueServiceListResponse) String() string {
 func (*KeyValueServiceListResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[12]
+	mi := &file_gossip_v1_kv_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1075,7 +1232,7 @@ func (x *KeyValueServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceListResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *KeyValueServiceListResponse) GetEntries() []*Entry {
@@ -1106,6 +1263,13 @@ func (x *KeyValueServiceListResponse) GetIsLinearizable() bool {
 	return false
 }
 
+func (x *KeyValueServiceListResponse) GetColumns() *EntryColumns {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
 // One entry of PutMany.
 type PutManyEntry struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1125,7 +1289,7 @@ type PutManyEntry struct {
 
 func (x *PutManyEntry) Reset() {
 	*x = PutManyEntry{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1137,7 +1301,7 @@ func (x *PutManyEntry) String() string {
 func (*PutManyEntry) ProtoMessage() {}
 
 func (x *PutManyEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[13]
+	mi := &file_gossip_v1_kv_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1150,7 +1314,7 @@ func (x *PutManyEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use PutManyEntry.ProtoReflect.Descriptor instead.
 func (*PutManyEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *PutManyEntry) GetKey() string {
@@ -1204,7 +1368,7 @@ type KeyValueServicePutManyRequest struct {
 
 func (x *KeyValueServicePutManyRequest) Reset() {
 	*x = KeyValueServicePutManyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1216,7 +1380,7 @@ func (x *KeyValueServicePutManyRequest) String() string {
 func (*KeyValueServicePutManyRequest) ProtoMessage() {}
 
 func (x *KeyValueServicePutManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[14]
+	mi := &file_gossip_v1_kv_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1229,7 +1393,7 @@ func (x *KeyValueServicePutManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutManyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutManyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *KeyValueServicePutManyRequest) GetEntries() []*PutManyEntry {
@@ -1268,7 +1432,7 @@ type KeyValueServicePutManyResponse struct {
 
 func (x *KeyValueServicePutManyResponse) Reset() {
 	*x = KeyValueServicePutManyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1280,7 +1444,7 @@ func (x *KeyValueServicePutManyResponse) String() string {
 func (*KeyValueServicePutManyResponse) ProtoMessage() {}
 
 func (x *KeyValueServicePutManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[15]
+	mi := &file_gossip_v1_kv_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1293,7 +1457,7 @@ func (x *KeyValueServicePutManyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServicePutManyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServicePutManyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *KeyValueServicePutManyResponse) GetSession() *Session {
@@ -1328,7 +1492,7 @@ type DeleteManyEntry struct {
 
 func (x *DeleteManyEntry) Reset() {
 	*x = DeleteManyEntry{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1340,7 +1504,7 @@ func (x *DeleteManyEntry) String() string {
 func (*DeleteManyEntry) ProtoMessage() {}
 
 func (x *DeleteManyEntry) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[16]
+	mi := &file_gossip_v1_kv_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1353,7 +1517,7 @@ func (x *DeleteManyEntry) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DeleteManyEntry.ProtoReflect.Descriptor instead.
 func (*DeleteManyEntry) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DeleteManyEntry) GetKey() string {
@@ -1378,7 +1542,7 @@ type KeyValueServiceDeleteManyRequest struct {
 
 func (x *KeyValueServiceDeleteManyRequest) Reset() {
 	*x = KeyValueServiceDeleteManyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1390,7 +1554,7 @@ func (x *KeyValueServiceDeleteManyRequest) String() string {
 func (*KeyValueServiceDeleteManyRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[17]
+	mi := &file_gossip_v1_kv_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1403,7 +1567,7 @@ func (x *KeyValueServiceDeleteManyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceDeleteManyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteManyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *KeyValueServiceDeleteManyRequest) GetEntries() []*DeleteManyEntry {
@@ -1442,7 +1606,7 @@ type KeyValueServiceDeleteManyResponse struct {
 
 func (x *KeyValueServiceDeleteManyResponse) Reset() {
 	*x = KeyValueServiceDeleteManyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1454,7 +1618,7 @@ func (x *KeyValueServiceDeleteManyResponse) String() string {
 func (*KeyValueServiceDeleteManyResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceDeleteManyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[18]
+	mi := &file_gossip_v1_kv_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1467,7 +1631,7 @@ func (x *KeyValueServiceDeleteManyResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use KeyValueServiceDeleteManyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceDeleteManyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *KeyValueServiceDeleteManyResponse) GetSession() *Session {
@@ -1510,7 +1674,7 @@ type Condition struct {
 
 func (x *Condition) Reset() {
 	*x = Condition{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1522,7 +1686,7 @@ func (x *Condition) String() string {
 func (*Condition) ProtoMessage() {}
 
 func (x *Condition) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[19]
+	mi := &file_gossip_v1_kv_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1535,7 +1699,7 @@ func (x *Condition) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Condition.ProtoReflect.Descriptor instead.
 func (*Condition) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *Condition) GetKey() string {
@@ -1628,7 +1792,7 @@ type ApplyPut struct {
 
 func (x *ApplyPut) Reset() {
 	*x = ApplyPut{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[20]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1640,7 +1804,7 @@ func (x *ApplyPut) String() string {
 func (*ApplyPut) ProtoMessage() {}
 
 func (x *ApplyPut) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[20]
+	mi := &file_gossip_v1_kv_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1653,7 +1817,7 @@ func (x *ApplyPut) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use ApplyPut.ProtoReflect.Descriptor instead.
 func (*ApplyPut) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *ApplyPut) GetKey() string {
@@ -1722,7 +1886,7 @@ type KeyValueServiceApplyRequest struct {
 
 func (x *KeyValueServiceApplyRequest) Reset() {
 	*x = KeyValueServiceApplyRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[21]
+	mi := &file_gossip_v1_kv_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1734,7 +1898,7 @@ func (x *KeyValueServiceApplyRequest) String() string {
 func (*KeyValueServiceApplyRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceApplyRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[21]
+	mi := &file_gossip_v1_kv_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1747,7 +1911,7 @@ func (x *KeyValueServiceApplyRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceApplyRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceApplyRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *KeyValueServiceApplyRequest) GetConditions() []*Condition {
@@ -1805,7 +1969,7 @@ type Conflict struct {
 
 func (x *Conflict) Reset() {
 	*x = Conflict{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[22]
+	mi := &file_gossip_v1_kv_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1817,7 +1981,7 @@ func (x *Conflict) String() string {
 func (*Conflict) ProtoMessage() {}
 
 func (x *Conflict) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[22]
+	mi := &file_gossip_v1_kv_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1830,7 +1994,7 @@ func (x *Conflict) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Conflict.ProtoReflect.Descriptor instead.
 func (*Conflict) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *Conflict) GetKey() string {
@@ -1866,7 +2030,7 @@ type KeyValueServiceApplyResponse struct {
 
 func (x *KeyValueServiceApplyResponse) Reset() {
 	*x = KeyValueServiceApplyResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[23]
+	mi := &file_gossip_v1_kv_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1878,7 +2042,7 @@ func (x *KeyValueServiceApplyResponse) String() string {
 func (*KeyValueServiceApplyResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceApplyResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[23]
+	mi := &file_gossip_v1_kv_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1891,7 +2055,7 @@ func (x *KeyValueServiceApplyResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceApplyResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceApplyResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *KeyValueServiceApplyResponse) GetSession() *Session {
@@ -1946,13 +2110,15 @@ type KeyValueServiceWatchRequest struct {
 	// With `allow_batches`: milliseconds for which the node collects further changes after a message, for a client that
 	// cannot read many messages. More than 400 counts as 400. Default: 0.
 	BatchIntervalMilliseconds uint32 `protobuf:"varint,41,opt,name=batch_interval_milliseconds,json=batchIntervalMilliseconds,proto3" json:"batch_interval_milliseconds,omitempty"`
-	unknownFields             protoimpl.UnknownFields
-	sizeCache                 protoimpl.SizeCache
+	// Whether the node may send the snapshot as `columns`, which costs less CPU still. Default: false.
+	AllowColumns  bool `protobuf:"varint,42,opt,name=allow_columns,json=allowColumns,proto3" json:"allow_columns,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyValueServiceWatchRequest) Reset() {
 	*x = KeyValueServiceWatchRequest{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[24]
+	mi := &file_gossip_v1_kv_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1964,7 +2130,7 @@ func (x *KeyValueServiceWatchRequest) String() string {
 func (*KeyValueServiceWatchRequest) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[24]
+	mi := &file_gossip_v1_kv_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1977,7 +2143,7 @@ func (x *KeyValueServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *KeyValueServiceWatchRequest) GetPrefix() string {
@@ -2022,6 +2188,13 @@ func (x *KeyValueServiceWatchRequest) GetBatchIntervalMilliseconds() uint32 {
 	return 0
 }
 
+func (x *KeyValueServiceWatchRequest) GetAllowColumns() bool {
+	if x != nil {
+		return x.AllowColumns
+	}
+	return false
+}
+
 // Response of Watch: one event.
 type KeyValueServiceWatchResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2056,14 +2229,16 @@ type KeyValueServiceWatchResponse struct {
 	// In CURRENT and SYNC: the node's sync state.
 	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
 	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
-	Batch         []*KeyValueServiceWatchResponse `protobuf:"bytes,40,rep,name=batch,proto3" json:"batch,omitempty"`
+	Batch []*KeyValueServiceWatchResponse `protobuf:"bytes,40,rep,name=batch,proto3" json:"batch,omitempty"`
+	// With `allow_columns`: the entries of consecutive SNAPSHOT events. If present, ignore all other fields.
+	Columns       *EntryColumns `protobuf:"bytes,42,opt,name=columns,proto3" json:"columns,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *KeyValueServiceWatchResponse) Reset() {
 	*x = KeyValueServiceWatchResponse{}
-	mi := &file_gossip_v1_kv_proto_msgTypes[25]
+	mi := &file_gossip_v1_kv_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2075,7 +2250,7 @@ func (x *KeyValueServiceWatchResponse) String() string {
 func (*KeyValueServiceWatchResponse) ProtoMessage() {}
 
 func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_kv_proto_msgTypes[25]
+	mi := &file_gossip_v1_kv_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2088,7 +2263,7 @@ func (x *KeyValueServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use KeyValueServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*KeyValueServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_kv_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *KeyValueServiceWatchResponse) GetKind() KeyValueEventKind {
@@ -2189,6 +2364,13 @@ func (x *KeyValueServiceWatchResponse) GetBatch() []*KeyValueServiceWatchRespons
 	return nil
 }
 
+func (x *KeyValueServiceWatchResponse) GetColumns() *EntryColumns {
+	if x != nil {
+		return x.Columns
+	}
+	return nil
+}
+
 var File_gossip_v1_kv_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_kv_proto_rawDesc = "" +
@@ -2204,7 +2386,23 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"node_bound\x18\x06 \x01(\bR\tnodeBound\x12\x1b\n" +
 	"\tis_folder\x18\a \x01(\bR\bisFolder\x12\x14\n" +
-	"\x05flags\x18\b \x01(\x04R\x05flags\"\x7f\n" +
+	"\x05flags\x18\b \x01(\x04R\x05flags\"\xff\x02\n" +
+	"\fEntryColumns\x12\x12\n" +
+	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x17\n" +
+	"\ais_data\x18\x02 \x03(\bR\x06isData\x12\x14\n" +
+	"\x05texts\x18\x03 \x03(\tR\x05texts\x12\x12\n" +
+	"\x04data\x18\x04 \x03(\fR\x04data\x12+\n" +
+	"\aorigins\x18\x05 \x03(\v2\x11.gossip.v1.OriginR\aorigins\x12%\n" +
+	"\x0eorigin_indexes\x18\x06 \x03(\rR\roriginIndexes\x12\x1c\n" +
+	"\tsequences\x18\a \x03(\x04R\tsequences\x12\x16\n" +
+	"\x06clocks\x18\b \x03(\x04R\x06clocks\x128\n" +
+	"\x18expire_unix_milliseconds\x18\t \x03(\x04R\x16expireUnixMilliseconds\x12\x1d\n" +
+	"\n" +
+	"node_bound\x18\n" +
+	" \x03(\bR\tnodeBound\x12\x14\n" +
+	"\x05flags\x18\v \x03(\x04R\x05flags\x12\x1f\n" +
+	"\vroot_clocks\x18\f \x03(\x04R\n" +
+	"rootClocks\"\x7f\n" +
 	"\x19KeyValueServiceGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\"\n" +
@@ -2264,7 +2462,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"durability\x12\x14\n" +
 	"\x05found\x18\x03 \x01(\bR\x05found\x12;\n" +
 	"\vexpire_time\x18\x04 \x01(\v2\x1a.google.protobuf.TimestampR\n" +
-	"expireTime\"\xb8\x02\n" +
+	"expireTime\"\xdd\x02\n" +
 	"\x1aKeyValueServiceListRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
@@ -2276,12 +2474,15 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\tseparator\x18\x06 \x01(\tR\tseparator\x12\x1b\n" +
 	"\tkeys_only\x18\a \x01(\bR\bkeysOnly\x12\x18\n" +
 	"\areverse\x18\b \x01(\bR\areverse\x12\"\n" +
-	"\flinearizable\x18\t \x01(\bR\flinearizable\"\xc3\x01\n" +
+	"\flinearizable\x18\t \x01(\bR\flinearizable\x12#\n" +
+	"\rallow_columns\x18\n" +
+	" \x01(\bR\fallowColumns\"\xf6\x01\n" +
 	"\x1bKeyValueServiceListResponse\x12*\n" +
 	"\aentries\x18\x01 \x03(\v2\x10.gossip.v1.EntryR\aentries\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12'\n" +
 	"\x0foptions_applied\x18\x03 \x01(\bR\x0eoptionsApplied\x12'\n" +
-	"\x0fis_linearizable\x18\x04 \x01(\bR\x0eisLinearizable\"\xaa\x01\n" +
+	"\x0fis_linearizable\x18\x04 \x01(\bR\x0eisLinearizable\x121\n" +
+	"\acolumns\x18\x05 \x01(\v2\x17.gossip.v1.EntryColumnsR\acolumns\"\xaa\x01\n" +
 	"\fPutManyEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12+\n" +
@@ -2359,7 +2560,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\v2\x0e.gossip.v1.DotR\x05value:\x028\x01\x1a=\n" +
 	"\x0fRootClocksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\x8c\x02\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xb1\x02\n" +
 	"\x1bKeyValueServiceWatchRequest\x12\x16\n" +
 	"\x06prefix\x18\x01 \x01(\tR\x06prefix\x12!\n" +
 	"\fresume_token\x18\x02 \x01(\tR\vresumeToken\x12,\n" +
@@ -2367,7 +2568,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\vreport_sync\x18\x1e \x01(\bR\n" +
 	"reportSync\x12#\n" +
 	"\rallow_batches\x18( \x01(\bR\fallowBatches\x12>\n" +
-	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\"\xc6\x04\n" +
+	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\x12#\n" +
+	"\rallow_columns\x18* \x01(\bR\fallowColumns\"\xf9\x04\n" +
 	"\x1cKeyValueServiceWatchResponse\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.gossip.v1.KeyValueEventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2384,7 +2586,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"root_clock\x18\f \x01(\x04R\trootClock\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12=\n" +
-	"\x05batch\x18( \x03(\v2'.gossip.v1.KeyValueServiceWatchResponseR\x05batch*\xe0\x02\n" +
+	"\x05batch\x18( \x03(\v2'.gossip.v1.KeyValueServiceWatchResponseR\x05batch\x121\n" +
+	"\acolumns\x18* \x01(\v2\x17.gossip.v1.EntryColumnsR\acolumns*\xe0\x02\n" +
 	"\x11KeyValueEventKind\x12$\n" +
 	" KEY_VALUE_EVENT_KIND_UNSPECIFIED\x10\x00\x12\x1e\n" +
 	"\x1aKEY_VALUE_EVENT_KIND_RESET\x10\x01\x12!\n" +
@@ -2427,134 +2630,139 @@ func file_gossip_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 28)
+var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
 var file_gossip_v1_kv_proto_goTypes = []any{
 	(KeyValueEventKind)(0),                    // 0: gossip.v1.KeyValueEventKind
 	(*Entry)(nil),                             // 1: gossip.v1.Entry
-	(*KeyValueServiceGetRequest)(nil),         // 2: gossip.v1.KeyValueServiceGetRequest
-	(*KeyValueServiceGetManyRequest)(nil),     // 3: gossip.v1.KeyValueServiceGetManyRequest
-	(*KeyValueServiceGetManyResponse)(nil),    // 4: gossip.v1.KeyValueServiceGetManyResponse
-	(*KeyValueServiceGetResponse)(nil),        // 5: gossip.v1.KeyValueServiceGetResponse
-	(*KeyValueServicePutRequest)(nil),         // 6: gossip.v1.KeyValueServicePutRequest
-	(*KeyValueServicePutResponse)(nil),        // 7: gossip.v1.KeyValueServicePutResponse
-	(*KeyValueServiceDeleteRequest)(nil),      // 8: gossip.v1.KeyValueServiceDeleteRequest
-	(*KeyValueServiceDeleteResponse)(nil),     // 9: gossip.v1.KeyValueServiceDeleteResponse
-	(*KeyValueServiceTouchRequest)(nil),       // 10: gossip.v1.KeyValueServiceTouchRequest
-	(*KeyValueServiceTouchResponse)(nil),      // 11: gossip.v1.KeyValueServiceTouchResponse
-	(*KeyValueServiceListRequest)(nil),        // 12: gossip.v1.KeyValueServiceListRequest
-	(*KeyValueServiceListResponse)(nil),       // 13: gossip.v1.KeyValueServiceListResponse
-	(*PutManyEntry)(nil),                      // 14: gossip.v1.PutManyEntry
-	(*KeyValueServicePutManyRequest)(nil),     // 15: gossip.v1.KeyValueServicePutManyRequest
-	(*KeyValueServicePutManyResponse)(nil),    // 16: gossip.v1.KeyValueServicePutManyResponse
-	(*DeleteManyEntry)(nil),                   // 17: gossip.v1.DeleteManyEntry
-	(*KeyValueServiceDeleteManyRequest)(nil),  // 18: gossip.v1.KeyValueServiceDeleteManyRequest
-	(*KeyValueServiceDeleteManyResponse)(nil), // 19: gossip.v1.KeyValueServiceDeleteManyResponse
-	(*Condition)(nil),                         // 20: gossip.v1.Condition
-	(*ApplyPut)(nil),                          // 21: gossip.v1.ApplyPut
-	(*KeyValueServiceApplyRequest)(nil),       // 22: gossip.v1.KeyValueServiceApplyRequest
-	(*Conflict)(nil),                          // 23: gossip.v1.Conflict
-	(*KeyValueServiceApplyResponse)(nil),      // 24: gossip.v1.KeyValueServiceApplyResponse
-	(*KeyValueServiceWatchRequest)(nil),       // 25: gossip.v1.KeyValueServiceWatchRequest
-	(*KeyValueServiceWatchResponse)(nil),      // 26: gossip.v1.KeyValueServiceWatchResponse
-	nil,                                       // 27: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
-	nil,                                       // 28: gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
-	(*Value)(nil),                             // 29: gossip.v1.Value
-	(*Dot)(nil),                               // 30: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),             // 31: google.protobuf.Timestamp
-	(*Session)(nil),                           // 32: gossip.v1.Session
-	(Durability)(0),                           // 33: gossip.v1.Durability
-	(*durationpb.Duration)(nil),               // 34: google.protobuf.Duration
-	(*SyncState)(nil),                         // 35: gossip.v1.SyncState
+	(*EntryColumns)(nil),                      // 2: gossip.v1.EntryColumns
+	(*KeyValueServiceGetRequest)(nil),         // 3: gossip.v1.KeyValueServiceGetRequest
+	(*KeyValueServiceGetManyRequest)(nil),     // 4: gossip.v1.KeyValueServiceGetManyRequest
+	(*KeyValueServiceGetManyResponse)(nil),    // 5: gossip.v1.KeyValueServiceGetManyResponse
+	(*KeyValueServiceGetResponse)(nil),        // 6: gossip.v1.KeyValueServiceGetResponse
+	(*KeyValueServicePutRequest)(nil),         // 7: gossip.v1.KeyValueServicePutRequest
+	(*KeyValueServicePutResponse)(nil),        // 8: gossip.v1.KeyValueServicePutResponse
+	(*KeyValueServiceDeleteRequest)(nil),      // 9: gossip.v1.KeyValueServiceDeleteRequest
+	(*KeyValueServiceDeleteResponse)(nil),     // 10: gossip.v1.KeyValueServiceDeleteResponse
+	(*KeyValueServiceTouchRequest)(nil),       // 11: gossip.v1.KeyValueServiceTouchRequest
+	(*KeyValueServiceTouchResponse)(nil),      // 12: gossip.v1.KeyValueServiceTouchResponse
+	(*KeyValueServiceListRequest)(nil),        // 13: gossip.v1.KeyValueServiceListRequest
+	(*KeyValueServiceListResponse)(nil),       // 14: gossip.v1.KeyValueServiceListResponse
+	(*PutManyEntry)(nil),                      // 15: gossip.v1.PutManyEntry
+	(*KeyValueServicePutManyRequest)(nil),     // 16: gossip.v1.KeyValueServicePutManyRequest
+	(*KeyValueServicePutManyResponse)(nil),    // 17: gossip.v1.KeyValueServicePutManyResponse
+	(*DeleteManyEntry)(nil),                   // 18: gossip.v1.DeleteManyEntry
+	(*KeyValueServiceDeleteManyRequest)(nil),  // 19: gossip.v1.KeyValueServiceDeleteManyRequest
+	(*KeyValueServiceDeleteManyResponse)(nil), // 20: gossip.v1.KeyValueServiceDeleteManyResponse
+	(*Condition)(nil),                         // 21: gossip.v1.Condition
+	(*ApplyPut)(nil),                          // 22: gossip.v1.ApplyPut
+	(*KeyValueServiceApplyRequest)(nil),       // 23: gossip.v1.KeyValueServiceApplyRequest
+	(*Conflict)(nil),                          // 24: gossip.v1.Conflict
+	(*KeyValueServiceApplyResponse)(nil),      // 25: gossip.v1.KeyValueServiceApplyResponse
+	(*KeyValueServiceWatchRequest)(nil),       // 26: gossip.v1.KeyValueServiceWatchRequest
+	(*KeyValueServiceWatchResponse)(nil),      // 27: gossip.v1.KeyValueServiceWatchResponse
+	nil,                                       // 28: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	nil,                                       // 29: gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
+	(*Value)(nil),                             // 30: gossip.v1.Value
+	(*Dot)(nil),                               // 31: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),             // 32: google.protobuf.Timestamp
+	(*Origin)(nil),                            // 33: gossip.v1.Origin
+	(*Session)(nil),                           // 34: gossip.v1.Session
+	(Durability)(0),                           // 35: gossip.v1.Durability
+	(*durationpb.Duration)(nil),               // 36: google.protobuf.Duration
+	(*SyncState)(nil),                         // 37: gossip.v1.SyncState
 }
 var file_gossip_v1_kv_proto_depIdxs = []int32{
-	29, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
-	30, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
-	31, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
-	32, // 3: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
-	32, // 4: gossip.v1.KeyValueServiceGetManyRequest.session:type_name -> gossip.v1.Session
-	1,  // 5: gossip.v1.KeyValueServiceGetManyResponse.entries:type_name -> gossip.v1.Entry
-	32, // 6: gossip.v1.KeyValueServiceGetManyResponse.session:type_name -> gossip.v1.Session
-	1,  // 7: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
-	32, // 8: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
-	29, // 9: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
-	32, // 10: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
-	33, // 11: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
-	34, // 12: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
-	32, // 13: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
-	33, // 14: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
-	31, // 15: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
-	32, // 16: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	33, // 17: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	32, // 18: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	33, // 19: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	34, // 20: gossip.v1.KeyValueServiceTouchRequest.ttl:type_name -> google.protobuf.Duration
-	32, // 21: gossip.v1.KeyValueServiceTouchRequest.session:type_name -> gossip.v1.Session
-	33, // 22: gossip.v1.KeyValueServiceTouchRequest.durability:type_name -> gossip.v1.Durability
-	32, // 23: gossip.v1.KeyValueServiceTouchResponse.session:type_name -> gossip.v1.Session
-	33, // 24: gossip.v1.KeyValueServiceTouchResponse.durability:type_name -> gossip.v1.Durability
-	31, // 25: gossip.v1.KeyValueServiceTouchResponse.expire_time:type_name -> google.protobuf.Timestamp
-	32, // 26: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
-	1,  // 27: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
-	29, // 28: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
-	34, // 29: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
-	14, // 30: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
-	32, // 31: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
-	33, // 32: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
-	32, // 33: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
-	33, // 34: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
-	17, // 35: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
-	32, // 36: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
-	33, // 37: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
-	32, // 38: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
-	33, // 39: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
-	30, // 40: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
-	29, // 41: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
-	34, // 42: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
-	31, // 43: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
-	20, // 44: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
-	21, // 45: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
-	32, // 46: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
-	33, // 47: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
-	1,  // 48: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
-	32, // 49: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
-	33, // 50: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
-	27, // 51: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
-	23, // 52: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
-	28, // 53: gossip.v1.KeyValueServiceApplyResponse.root_clocks:type_name -> gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
-	32, // 54: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 55: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
-	1,  // 56: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
-	29, // 57: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
-	30, // 58: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	31, // 59: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	35, // 60: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	26, // 61: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
-	30, // 62: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
-	2,  // 63: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	3,  // 64: gossip.v1.KeyValueService.GetMany:input_type -> gossip.v1.KeyValueServiceGetManyRequest
-	6,  // 65: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	8,  // 66: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	10, // 67: gossip.v1.KeyValueService.Touch:input_type -> gossip.v1.KeyValueServiceTouchRequest
-	12, // 68: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	15, // 69: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	18, // 70: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
-	22, // 71: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
-	25, // 72: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	5,  // 73: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	4,  // 74: gossip.v1.KeyValueService.GetMany:output_type -> gossip.v1.KeyValueServiceGetManyResponse
-	7,  // 75: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	9,  // 76: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	11, // 77: gossip.v1.KeyValueService.Touch:output_type -> gossip.v1.KeyValueServiceTouchResponse
-	13, // 78: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	16, // 79: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	19, // 80: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
-	24, // 81: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
-	26, // 82: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	73, // [73:83] is the sub-list for method output_type
-	63, // [63:73] is the sub-list for method input_type
-	63, // [63:63] is the sub-list for extension type_name
-	63, // [63:63] is the sub-list for extension extendee
-	0,  // [0:63] is the sub-list for field type_name
+	30, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
+	31, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
+	32, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
+	33, // 3: gossip.v1.EntryColumns.origins:type_name -> gossip.v1.Origin
+	34, // 4: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
+	34, // 5: gossip.v1.KeyValueServiceGetManyRequest.session:type_name -> gossip.v1.Session
+	1,  // 6: gossip.v1.KeyValueServiceGetManyResponse.entries:type_name -> gossip.v1.Entry
+	34, // 7: gossip.v1.KeyValueServiceGetManyResponse.session:type_name -> gossip.v1.Session
+	1,  // 8: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
+	34, // 9: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
+	30, // 10: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
+	34, // 11: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
+	35, // 12: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
+	36, // 13: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
+	34, // 14: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
+	35, // 15: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
+	32, // 16: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
+	34, // 17: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	35, // 18: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	34, // 19: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	35, // 20: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	36, // 21: gossip.v1.KeyValueServiceTouchRequest.ttl:type_name -> google.protobuf.Duration
+	34, // 22: gossip.v1.KeyValueServiceTouchRequest.session:type_name -> gossip.v1.Session
+	35, // 23: gossip.v1.KeyValueServiceTouchRequest.durability:type_name -> gossip.v1.Durability
+	34, // 24: gossip.v1.KeyValueServiceTouchResponse.session:type_name -> gossip.v1.Session
+	35, // 25: gossip.v1.KeyValueServiceTouchResponse.durability:type_name -> gossip.v1.Durability
+	32, // 26: gossip.v1.KeyValueServiceTouchResponse.expire_time:type_name -> google.protobuf.Timestamp
+	34, // 27: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
+	1,  // 28: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
+	2,  // 29: gossip.v1.KeyValueServiceListResponse.columns:type_name -> gossip.v1.EntryColumns
+	30, // 30: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
+	36, // 31: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
+	15, // 32: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
+	34, // 33: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
+	35, // 34: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
+	34, // 35: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
+	35, // 36: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
+	18, // 37: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
+	34, // 38: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
+	35, // 39: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
+	34, // 40: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
+	35, // 41: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
+	31, // 42: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
+	30, // 43: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
+	36, // 44: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
+	32, // 45: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
+	21, // 46: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
+	22, // 47: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
+	34, // 48: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
+	35, // 49: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
+	1,  // 50: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
+	34, // 51: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
+	35, // 52: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
+	28, // 53: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
+	24, // 54: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
+	29, // 55: gossip.v1.KeyValueServiceApplyResponse.root_clocks:type_name -> gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
+	34, // 56: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 57: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
+	1,  // 58: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
+	30, // 59: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
+	31, // 60: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	32, // 61: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	37, // 62: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	27, // 63: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	2,  // 64: gossip.v1.KeyValueServiceWatchResponse.columns:type_name -> gossip.v1.EntryColumns
+	31, // 65: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
+	3,  // 66: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	4,  // 67: gossip.v1.KeyValueService.GetMany:input_type -> gossip.v1.KeyValueServiceGetManyRequest
+	7,  // 68: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	9,  // 69: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	11, // 70: gossip.v1.KeyValueService.Touch:input_type -> gossip.v1.KeyValueServiceTouchRequest
+	13, // 71: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	16, // 72: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	19, // 73: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
+	23, // 74: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
+	26, // 75: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	6,  // 76: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	5,  // 77: gossip.v1.KeyValueService.GetMany:output_type -> gossip.v1.KeyValueServiceGetManyResponse
+	8,  // 78: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	10, // 79: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	12, // 80: gossip.v1.KeyValueService.Touch:output_type -> gossip.v1.KeyValueServiceTouchResponse
+	14, // 81: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	17, // 82: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	20, // 83: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
+	25, // 84: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
+	27, // 85: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	76, // [76:86] is the sub-list for method output_type
+	66, // [66:76] is the sub-list for method input_type
+	66, // [66:66] is the sub-list for extension type_name
+	66, // [66:66] is the sub-list for extension extendee
+	0,  // [0:66] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }
@@ -2563,7 +2771,7 @@ func file_gossip_v1_kv_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
-	file_gossip_v1_kv_proto_msgTypes[19].OneofWrappers = []any{
+	file_gossip_v1_kv_proto_msgTypes[20].OneofWrappers = []any{
 		(*Condition_Dot)(nil),
 		(*Condition_Absent)(nil),
 		(*Condition_Hold)(nil),
@@ -2574,7 +2782,7 @@ func file_gossip_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_kv_proto_rawDesc), len(file_gossip_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   28,
+			NumMessages:   29,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -261,7 +261,8 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self, request: kv_pb2.KeyValueServiceWatchRequest, context: Any
     ) -> AsyncIterator[kv_pb2.KeyValueServiceWatchResponse]:
         parts = self._node.guard.find_readable(context, Data.KV, request.prefix)
-        return self._node.watch(partial(KeyValueView, parts=parts, cache=self._encoded_keys), request, context)
+        view = partial(KeyValueView, parts=parts, cache=self._encoded_keys, in_columns=request.allow_columns)
+        return self._node.watch(view, request, context)
 
     def _check_client_key(self, key: str, field: str = "key") -> None:
         """Reject a key that no client can have written, such as that of a service instance."""
