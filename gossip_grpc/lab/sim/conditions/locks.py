@@ -159,7 +159,8 @@ class LockWorkload:
         for other in self._holders:
             if other.name != holder.name or other.begun_at + ORDER_TOLERANCE > holder.begun_at or other.token:
                 continue
-            if queues.find_waiter(holder.name, other.ident) is not None and not other.is_slow:
+            waiter = queues.find_waiter(holder.name, other.ident)
+            if waiter is not None and waiter.request.wait and not other.is_slow:  # a mere try has no turn
                 self._violations.append(f"locks: {holder.name} at {holder.node} has passed a waiter at {now:.3f} s")
             elif other.member == host.name and not other.is_served:
                 other.passed_at = now
