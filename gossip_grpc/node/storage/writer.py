@@ -242,6 +242,7 @@ class Storage:
         self.promise = Promise()
         """The promise that was on the disk when it was opened."""
         self._held_records: tuple[Record, ...] | None = None  # as last committed by this run
+        self._last_origins: Mapping[Origin, OriginState] = {}  # of the last commit
         self.confirmations = self._saved_confirmations = ""
         """The text of confirmations.py. A new one starts no commit, and is saved with the next."""
         self.event_horizon = ""
@@ -652,7 +653,8 @@ class Storage:
         connection.execute("BEGIN IMMEDIATE")
         try:
             for origin, state in batch.origins.items():
-                origins.write(origin, state)
+                if state != self._last_origins.get(origin):  # a vote names the node's origin, but changes nothing
+                    origins.write(origin, state)
             offsets = ClockOffsets(batch.wall_offset, self._running_offset)
             for run in batch.runs:  # first, because the other changes may replace their rows
                 record_rows.insert_run(connection, origins, run, offsets)
@@ -685,6 +687,7 @@ class Storage:
         origins.end_transaction(committed=True)
         self._share_rows.on_commit(batch.shares)
         self._saved_confirmations, self._held_records = confirmations, held
+        self._last_origins = dict(batch.origins)  # the batch grows further if the check of the files fails
         self._head, self.voters, self.received_events = head, batch.voters or self.voters, received
 
     def _next_head(self, batch: Commit, *, closing: bool) -> Head:

@@ -337,6 +337,27 @@ async def test_a_ticket_is_saved_only_once_its_commit_is(tmp_path: Path) -> None
         await waiting
 
 
+async def test_a_commit_rewrites_only_the_origins_that_have_changed(tmp_path, monkeypatch):
+    shorten(monkeypatch, writer, "RETRY_INTERVAL", 0.01)
+    async with followed(tmp_path / "d") as one:
+        one.store.write(Kind.REGISTER, "x", "1", 0)
+        await one.save()
+        with monkeypatch.context() as broken:
+            broken.setattr(OriginTable, "write", lambda *_: 1 / 0)
+            one.store.save_promise(one.store.promise._replace(ceiling=5))
+            await one.save()
+        with monkeypatch.context() as broken:  # the commit succeeds, but is repeated with the next changes
+            broken.setattr(Directory, "verify_files", lambda *_: 1 / 0)
+            for key in "yz":
+                one.store.write(Kind.REGISTER, key, "1", 0)
+                with pytest.raises(LocalError):
+                    await one.save()
+        await until(lambda: not (one.storage.error or one.storage.pending))
+        expected = contents(one.store)
+    async with followed(tmp_path / "d") as again:
+        assert again.contents.origins == expected[1]
+
+
 async def test_an_unexpected_error_is_reported_and_no_change_is_lost(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
