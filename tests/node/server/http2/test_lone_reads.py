@@ -1,4 +1,4 @@
-"""The nghttp2 engine serves a read at once if its lane is empty, and it is still a call like any other."""
+"""The nghttp2 engine serves a lone read at once, and it is still a call like any other."""
 
 from unittest.mock import patch
 
@@ -56,6 +56,17 @@ async def test_a_lone_read_is_counted_and_needs_neither_a_timer_nor_an_iteration
     assert not [each for each in add_timer.call_args_list if isinstance(each.args[1], dispatch.Stream)]
     [entry] = node.running.clients.list_busiest()
     assert (entry.calls, entry.flow.seconds, entry.lanes) == (1, pytest.approx(READ_SECONDS), {})
+
+
+@pytest.mark.parametrize(("gap", "lone_reads"), [(60, 2), (-1, 3)], ids=["soon", "later"])
+async def test_a_read_soon_after_a_call_of_another_connection_is_batched(node, client, monkeypatch, gap, lone_reads):
+    monkeypatch.setattr(dispatch, "LONE_GAP", gap)
+    with patch.object(dispatch, "_serve_lone_read", side_effect=dispatch._serve_lone_read) as serve:  # noqa: SLF001  only its cost differs
+        async with connect(node.client_address) as other:
+            for caller, stream_id in (client, 1), (other, 1), (other, 3):
+                caller.send(call(stream_id, "Get", GET))
+                assert await caller.read_outcome(stream_id) == "OK"
+    assert serve.call_count == lone_reads
 
 
 @pytest.mark.parametrize("end", ["reset", "deadline"])

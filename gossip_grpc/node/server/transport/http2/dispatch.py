@@ -4,7 +4,7 @@ A client's small unary calls of one method form a batch (batches.py), even acros
 their waits for the disk. A call takes the ordinary handler if its request must be read under admission control: if it
 is a stream, is incomplete or compressed, or if its client has no room in the queue.
 
-A read needs neither a commit nor an order, so it is served at once if its lane is empty and the fair queue has time.
+A read needs neither a commit nor an order, so a lone one is served at once, if the fair queue has time.
 """
 
 import asyncio
@@ -46,6 +46,12 @@ REQUEST_WAIT = 0.01
 Some clients write the headers and the request separately.
 """
 
+LONE_GAP = 0.0005
+"""Seconds within which a read is not lone after another connection's call.
+
+Among many, a read costs half as much in a batch, and an immediate response would wake its client for each one.
+"""
+
 type _Serve = Callable[[None, Stream], Awaitable[bytes | None]]
 
 
@@ -71,6 +77,7 @@ class Dispatcher:
         self.catch_ups: Deadlines[Callable[[], None]] = Deadlines(lambda end_catch_up: end_catch_up())
         self._batches: dict[BatchKey, _ClientBatch] = {}
         self._commits = CommitWaits()
+        self._last_peer, self._last_call_at = "", -inf
 
     def find_route(self, head: RequestHead) -> Route:
         route = Route(head)
@@ -93,7 +100,9 @@ class Dispatcher:
             self._start_handler(stream)
         elif now < route.admitted_until or self._admit_route(stream, handlers, clients, now):
             own, shared = route.keys
-            if route.is_read and clients.can_start_now(own.client, (own.peer, own.method)):
+            is_lone = own.peer == self._last_peer or now > self._last_call_at + LONE_GAP
+            self._last_peer, self._last_call_at = own.peer, now
+            if is_lone and route.is_read and clients.can_start_now(own.client, (own.peer, own.method)):
                 self._start_handler(stream, _serve_lone_read, is_eager=True)
                 return
             if (batch := self._batches.get(own)) is None:
