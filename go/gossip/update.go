@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"cmp"
 	"context"
 	"math/rand/v2"
 	"time"
@@ -22,7 +23,7 @@ const (
 // key in between, the function is called again, until ctx ends. An error of the function ends the update unwritten.
 // The updates of one client take turns for each key.
 //
-// Without WithTTL, the key keeps its expiry time. If such a key ends during the update, Update fails with the reason
+// Without WithFlags, the key keeps its flags. Without WithTTL, it keeps its expiry time. If such a key ends during the update, Update fails with the reason
 // CONDITION_FAILED, because it would otherwise create a key that never expires.
 //
 // Update never applies a change twice. If MayHaveTakenEffect holds for its error, read the key before trying again.
@@ -44,7 +45,7 @@ func (c *Client) Update(ctx context.Context, key string, change func(*gossipv1.E
 		}
 		response, err := c.KV.Apply(ctx, &gossipv1.KeyValueServiceApplyRequest{
 			Conditions:     []*gossipv1.Condition{expectEntry(key, entry)},
-			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, Ttl: ttl, Flags: applyOptions(options).flags, KeepExpiry: true}},
+			Puts:           []*gossipv1.ApplyPut{{Key: key, Value: value, Ttl: ttl, Flags: cmp.Or(applyOptions(options).flags, entry.GetFlags()), KeepExpiry: true}},
 			ReturnConflict: true,
 		})
 		if err != nil {

@@ -138,9 +138,8 @@ def edit(settings: SharedOptions, key: str, exact: bool, durability: str | None)
             if value == before:
                 click.echo("the value is unchanged, so nothing was written", err=True)
                 return
-            applied = client.kv.apply(
-                conditions={key: entry}, put={key: value}, keep_expiry=True, durability=durability
-            )
+            item = Item(key, value, flags=0 if entry is None else entry.flags)
+            applied = client.kv.apply(conditions={key: entry}, put=[item], keep_expiry=True, durability=durability)
         _report_writes(settings, client, applied)
 
 

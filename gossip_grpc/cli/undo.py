@@ -130,7 +130,7 @@ def _plan_key(versions: Sequence[Version], since: float, until: float, now: floa
     has_value = not is_deleted and newest.state != "expired"
     if not is_deleted and len(values) == 1:
         return Step(newest, Outcome.CREATED) if has_value and (newest.written_at or since) >= since else None
-    content_of = attrgetter("value", "expires_at", "node_bound")
+    content_of = attrgetter("value", "expires_at", "node_bound", "flags")
     if has_value and content_of(newest) == content_of(values[-1]):
         return None
     if not (is_deleted or overwrite):
@@ -181,7 +181,8 @@ def put_versions(client: Client, versions: Iterable[Version], durability: str | 
     def find_ttl(version: Version) -> float | None:
         return version.expires_at and max(version.expires_at - time.monotonic() - clock_offset, 0.001)
 
-    client.kv.put_many((Item(one.key, _value_of(one), ttl=find_ttl(one)) for one in versions), durability=durability)
+    items = (Item(one.key, _value_of(one), ttl=find_ttl(one), flags=one.flags) for one in versions)
+    client.kv.put_many(items, durability=durability)
 
 
 def _write_versions(
@@ -194,7 +195,7 @@ def _write_versions(
     """Write earlier values atomically, with their exact expiry times. `now` is the nodes' Unix time."""
     call = apply_changes(
         conditions=conditions,
-        put={key: _value_of(version) for key, version in versions.items()},
+        put=[Item(key, _value_of(version), flags=version.flags) for key, version in versions.items()],
         durability=durability,
     )
     request: Any = call.request

@@ -3,6 +3,7 @@
 import math
 import os
 import re
+from collections.abc import Iterable
 
 from gossip_grpc.common.parsing import unquote
 
@@ -16,8 +17,8 @@ UNCHECKED = "not checked yet"
 UNCONFIRMED = "not registered again since its node restarted"
 """Why an instance without a check is unhealthy if its node may have been down for longer than its TTL or wait."""
 
-MAX_WEIGHT = 65_535
-"""The largest weight of an instance, which is also that of an SRV record."""
+DEFAULT_WEIGHT, MAX_WEIGHT = 100, 100_000
+"""A weight is a percentage of the usual one, so that a canary needs no change to the other instances."""
 
 
 def is_plain_tag(tag: str) -> bool:
@@ -28,6 +29,11 @@ def is_plain_tag(tag: str) -> bool:
 def is_ip_text(address: str) -> bool:
     """Whether the valid address of an instance is an IP address. The last label of a host name is never a number."""
     return ":" in address or address.rpartition(".")[2].isdecimal()
+
+
+def find_weight_unit(weights: Iterable[int]) -> int:
+    """Return the divisor that keeps the ratios of a service's weights exact, for a protocol whose default is 1."""
+    return math.gcd(DEFAULT_WEIGHT, *weights)
 
 
 def weigh_lot(lot: int, weight: int) -> float:

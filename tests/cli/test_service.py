@@ -76,7 +76,7 @@ async def test_instances_are_listed_resolved_and_removed(node: Node) -> None:
         "maintenance": None,
         "id": "",
         "metadata": {},
-        "weight": 1,
+        "weight": 100,
         "ip": "",
         "is_permanent": False,
         "is_foreign": False,

@@ -195,12 +195,12 @@ async def test_a_call_that_loses_its_connection_unsent_goes_to_another_instance(
 @pytest.mark.parametrize("service_config", [None, retry_config()], ids=["plain", "with retries"])
 async def test_calls_follow_the_weights_of_the_connected_instances(shop, service_config):
     stable, canary = shop.add(), shop.add()
-    shop.client.renew("shop", stable.port, weight=19, ttl=3600)
+    shop.client.renew("shop", canary.port, weight=5, ttl=3600)
     async with shop.connect("aio unary", service_config) as channel:
         await until_connected(channel, 2)
-        for _ in range(40):
+        for _ in range(105):
             await call(channel, "aio unary")
-    assert (stable.calls, canary.calls) == (38, 2)
+    assert (stable.calls, canary.calls) == (100, 5)
     shop.client.renew("shop", shop.add_unreachable(), weight=60_000, ttl=3600)
     async with shop.connect("aio unary", service_config) as channel:
         await until_connected(channel, 2)

@@ -58,17 +58,17 @@ async def read_ports(call: Any) -> set[int]:
 
 
 async def test_each_weight_is_a_locality_and_a_host_name_is_its_address(node: Node) -> None:
-    await node.renew("web", 80, address="10.0.0.1")
+    await node.renew("web", 80, address="10.0.0.1", weight=5)
     for address, port in ("10.0.0.1", 81), ("127.0.0.1", 82), ("localhost", 82), ("localhost", 83):
-        await node.renew("web", port, address=address, weight=19)
+        await node.renew("web", port, address=address)
     await seen(node, "web", lambda found: sum(bool(one.ip) for one in found) == 2)
     async with open_stream(node.client_address) as call:
         await call.write(DiscoveryRequest(type_url=ENDPOINTS_TYPE, resource_names=["web"]))
         [assignment] = await read_resources(call)
     light, heavy = assignment.endpoints
-    assert (light.load_balancing_weight, heavy.load_balancing_weight, light.locality != heavy.locality) == (1, 57, True)
+    assert (light.load_balancing_weight, heavy.load_balancing_weight, light.locality != heavy.locality) == (1, 60, True)
     found = [(one.endpoint.address.socket_address.address, one.load_balancing_weight) for one in heavy.lb_endpoints]
-    assert found == [("10.0.0.1", 19), ("127.0.0.1", 19), ("127.0.0.1", 19)]
+    assert found == [("10.0.0.1", 20), ("127.0.0.1", 20), ("127.0.0.1", 20)]
 
 
 async def test_a_rejected_update_is_logged_and_not_sent_again(node: Node, caplog: pytest.LogCaptureFixture) -> None:

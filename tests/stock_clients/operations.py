@@ -139,6 +139,8 @@ async def test_each_library_writes_flags_and_lists_through_the_voters(node, conn
     programs = await connect(node.client_address)
     for program in programs:
         assert await program.call("flag", f"{program}/key", 7) == ["7"], program
+        await program.call("append", f"{program}/key", "word")
+        assert (await node.kv.get(f"{program}/key")).flags == 7, program
         assert await program.call("audit", f"{program}/") == [f"{program}/key"], program
     monkeypatch.setattr(node.engine.store.marks, "outdated", {"old"})  # which only a linearizable listing minds
     for program in programs:

@@ -126,12 +126,12 @@ def create_entry(
 def replace_entry(
     item: Item, expected: Entry | None, *, durability: str | None, timeout: float | None
 ) -> ClientCall[tuple[bool, Entry | None]]:
-    """Write an item if the key has the expected entry. Without a TTL of its own, it keeps that entry's expiry time.
+    """Write an item if the key has the expected entry. It keeps that entry's flags, and without a TTL its expiry time.
 
     Returns whether the item was written, and the key's entry after the call.
     """
     put = _encode_put(item)
-    put.keep_expiry = True
+    put.keep_expiry, put.flags = True, 0 if expected is None else expected.flags
     expires_at = None if expected is None else expected.expires_at
 
     def read(response: kv_pb2.KeyValueServiceApplyResponse) -> tuple[bool, Entry | None]:

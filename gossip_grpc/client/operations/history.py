@@ -124,7 +124,7 @@ def _list_versions(
 def restore_version(
     version: Version, *, durability: str | None = None, timeout: float | None = None
 ) -> ClientCall[Session]:
-    """Writes a version from a history again: puts its value with the rest of its TTL, or repeats its delete.
+    """Writes a version from a history again: puts its value and flags with the rest of its TTL, or repeats its delete.
 
     This is an ordinary write, so the value that it replaces enters the history in turn.
 
@@ -138,7 +138,9 @@ def restore_version(
         if version.node_bound or (ttl is not None and ttl < checked.MIN_TTL):
             state = "was bound to its node" if version.node_bound else "has expired"
             raise checked.invalid_argument("version", f"{state}; put its value with a lifetime of your choice")
-        return kv.put_entry(version.key, version.value, ttl=ttl, durability=durability, timeout=timeout)
+        return kv.put_entry(
+            version.key, version.value, ttl=ttl, flags=version.flags, durability=durability, timeout=timeout
+        )
     if not version.is_delete:
         raise checked.invalid_argument("version", "has no value; list it with values=True")
     delete = kv.delete_entry(version.key, durability=durability, timeout=timeout)
@@ -173,6 +175,7 @@ def _read_version(version: history_pb2.Version) -> Version:
         ended_at=read_time(version, "end_time"),
         expires_at=read_time(version, "expire_time"),
         node_bound=version.node_bound,
+        flags=version.flags,
     )
 
 

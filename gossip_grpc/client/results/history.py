@@ -64,6 +64,8 @@ class Version:
     """When the value's TTL ends or would have ended, in Unix seconds. None if it has none."""
     node_bound: bool = False
     """Whether the value is bound to the node that accepted it."""
+    flags: int = 0
+    """The number that was written with the value."""
 
     @property
     def node_id(self) -> str:

@@ -17,6 +17,7 @@ from envoy_data_plane.envoy.extensions.filters.http.router import v3 as router
 from envoy_data_plane.envoy.extensions.filters.network.http_connection_manager import v3 as http
 from envoy_data_plane.google.protobuf import Any
 
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, find_weight_unit
 from gossip_grpc.integrations.xds.catalog import ServiceEndpoint
 
 LISTENER_TYPE = "type.googleapis.com/envoy.config.listener.v3.Listener"
@@ -70,11 +71,11 @@ class EncodedEndpoints:
         self._name = _encode_field(1, service.encode())  # ClusterLoadAssignment.cluster_name
         self._localities: dict[str, list[bytes]] = {}
         self._by_preferred_zone: dict[str, bytes] = {}
-        place_of = attrgetter("zone", "weight")
+        place_of, unit = attrgetter("zone", "weight"), find_weight_unit(each.weight for each in endpoints)
         for (zone, weight), group in groupby(sorted(sorted(endpoints), key=place_of), key=place_of):
-            members = [_encode_endpoint(each) for each in group]
-            locality = core.Locality(zone=zone, sub_zone=f"weight-{weight}" if weight > 1 else "")
-            head = endpoint.LocalityLbEndpoints(locality=locality, load_balancing_weight=weight * len(members))
+            members = [_encode_endpoint(each, weight // unit) for each in group]
+            locality = core.Locality(zone=zone, sub_zone="" if weight == DEFAULT_WEIGHT else f"weight-{weight}")
+            head = endpoint.LocalityLbEndpoints(locality=locality, load_balancing_weight=weight // unit * len(members))
             self._localities.setdefault(zone, []).append(bytes(head) + b"".join(members))
 
     def encode_for_zone(self, client_zone: str) -> bytes:
@@ -89,13 +90,13 @@ class EncodedEndpoints:
         return self._by_preferred_zone[preferred]
 
 
-def _encode_endpoint(target: ServiceEndpoint) -> bytes:
+def _encode_endpoint(target: ServiceEndpoint, weight: int) -> bytes:
     """Encode one of `lb_endpoints`. The generated classes would stall the server on each change of a large service."""
     raw = _encode_field(2, target.address.encode()) + _encode_field(3, target.port)  # SocketAddress
     for number in (1, 1, 1):  # socket_address, address, endpoint
         raw = _encode_field(number, raw)
-    if target.weight > 1:  # Envoy obeys this one
-        raw += _encode_field(4, _encode_field(1, target.weight))  # load_balancing_weight
+    if weight > 1:  # Envoy obeys this one
+        raw += _encode_field(4, _encode_field(1, weight))  # load_balancing_weight
     return _encode_field(2, raw)  # lb_endpoints
 
 

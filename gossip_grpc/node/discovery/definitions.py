@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_grpc.common import input_files, parsing, paths
-from gossip_grpc.common.instance_lists import MAX_WEIGHT
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT
 from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import checks, instances, labels
@@ -221,7 +221,7 @@ def _parse_service(given: Mapping[str, Any], address: str) -> InstanceClaim:
         zone=instances.check_zone(str(given.get("zone", ""))),
         id=str(given.get("id", "")),
         metadata=metadata,
-        weight=labels.check_weight(_parse_number("weight", given.get("weight", 1), _WEIGHT)),
+        weight=labels.check_weight(_parse_number("weight", given.get("weight", DEFAULT_WEIGHT), _WEIGHT)),
     )
     labels.check_labels(instance)
     check = given.get("check")

@@ -39,6 +39,7 @@ from dns.rdtypes.IN.A import A
 from dns.rdtypes.IN.AAAA import AAAA
 from dns.rdtypes.IN.SRV import SRV
 
+from gossip_grpc.common.instance_lists import find_weight_unit
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
@@ -63,6 +64,8 @@ ADDRESS_TTL = 86_400
 
 MAX_CACHED_RECORDS = 2_048
 """Records of each kind that are kept, because building one takes longer than sending it. Each takes about 1 kB."""
+
+_MAX_SRV_WEIGHT = 65_535
 
 _GONE = MemberState.DEAD, MemberState.LEFT
 
@@ -245,9 +248,12 @@ class DnsZone:
         for address in dict.fromkeys(instance.ip or instance.address for instance in found):
             if not is_host_name(address):
                 yield _record_type(address), partial(_address_record, address, 0)
+        weights = {instance.weight for instance in found}
+        unit = max(find_weight_unit(weights), math.ceil(max(weights, default=0) / _MAX_SRV_WEIGHT))
         for instance in found:
+            weight = max(instance.weight // unit, 1)
             priority = int(instance.zone.lower() != zone)
-            record = partial(_srv_record, priority, instance.weight, instance.address, instance.port, self._domain)
+            record = partial(_srv_record, priority, weight, instance.address, instance.port, self._domain)
             yield rdatatype.SRV, record
 
     def _live_members(self, suffix: str = "") -> Iterator[tuple[str, str]]:

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterable, Mapping
 
-from gossip_grpc.common.instance_lists import MAX_WEIGHT, is_plain_tag
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT, is_plain_tag
 from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
@@ -14,6 +14,9 @@ MAX_TAGS, MAX_TAG_BYTES = 64, 8_192
 MAX_METADATA_ENTRIES, MAX_METADATA_BYTES = 64, 4_096
 
 MAX_ID_LENGTH = 256
+
+CHECK_ID = "consul-check-id"
+"""The metadata with a client's own name for an instance's check. A node indexes it, because heartbeats use it."""
 
 _MAX_PLAIN_TAGS = 32
 """Release 0.12.0 hides an instance with more tags."""
@@ -42,7 +45,7 @@ def check_labels(instance: Instance, path: str = "") -> None:
         raise LocalError(
             f"{path}id is {instance.id[:80]!r}; expected up to {MAX_ID_LENGTH} printable characters", field=f"{path}id"
         )
-    check_weight(instance.weight or 1, f"{path}weight")
+    check_weight(instance.weight or DEFAULT_WEIGHT, f"{path}weight")
     _check_metadata(instance.metadata, f"{path}metadata")
 
 
@@ -52,7 +55,7 @@ def check_weight(weight: int, field: str = "weight") -> int:
         raise LocalError(
             f"{field} is {weight}; expected 1 to {MAX_WEIGHT}. To stop all requests, drain the instance", field=field
         )
-    return weight if weight > 1 else 0
+    return 0 if weight == DEFAULT_WEIGHT else weight
 
 
 def _check_metadata(metadata: Mapping[str, str], field: str) -> None:
@@ -90,7 +93,9 @@ def name_new_feature(instance: Instance) -> str:
     features = {
         "a host name as the address": is_host_name(instance.address),
         "a permanent registration": instance.is_permanent,
-        "an ID, metadata or a weight": bool(instance.id or instance.metadata or instance.weight > 1),
+        "an ID, metadata or a weight": bool(
+            instance.id or instance.metadata or instance.weight not in (0, DEFAULT_WEIGHT)
+        ),
         "a long tag, or one with characters other than A-Za-z0-9._:/@+=-": not all(map(is_plain_tag, instance.tags)),
         f"an instance with over {_MAX_PLAIN_TAGS} tags": len(instance.tags) > _MAX_PLAIN_TAGS,
     }

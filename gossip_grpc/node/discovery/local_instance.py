@@ -107,6 +107,7 @@ class LocalInstance:
         is_local: whether its address belonged to this machine when it was registered.
         ip: the IP address of its host name; empty if it has no name, or none is known yet.
         local_id: the ID under which the node has indexed it; empty if there is none.
+        check_id: likewise, the name of its check.
         is_checked: whether it has a check, or had one before the node restarted.
         called_at: the clock of each holder's last call.
         stamps: the stamp of each holder in the record. A call that changes nothing, such as a renewal, keeps it.
@@ -124,7 +125,7 @@ class LocalInstance:
         self.first_caller = ""
         self.is_local = is_local
         self.ip = ""
-        self.local_id = ""
+        self.local_id = self.check_id = ""
         self.is_checked = False
         self.called_at: dict[int, int] = {}
         self.stamps: dict[int, int] = {}

@@ -118,12 +118,14 @@ class Registrations:
     Attributes:
         instances: by their keys. Read-only.
         by_local_id: those that have a `local_id`. Read-only.
+        by_check_id: those of them that have a `check_id`. Read-only.
         is_closed: whether the node is shutting down.
     """
 
     def __init__(self, engine: Engine, driver: RegistryDriver, failover_grace: float = 0.0) -> None:
         self.instances: dict[str, LocalInstance] = {}
         self.by_local_id: dict[str, LocalInstance] = {}
+        self.by_check_id: dict[str, LocalInstance] = {}
         self.is_closed = False
         self._are_clients_local = not failover_grace
         self._engine = engine
@@ -607,9 +609,14 @@ class Registrations:
     def _index_id(self, held: LocalInstance) -> None:
         if self.by_local_id.get(held.local_id) is held:
             del self.by_local_id[held.local_id]
+        if self.by_check_id.get(held.check_id) is held:
+            del self.by_check_id[held.check_id]
         held.local_id = "" if held.is_deregistered else max(claim.local_id for claim in held.claims.values())
         if held.local_id:
             self.by_local_id[held.local_id] = held
+        held.check_id = held.local_id and held.instance.metadata.get(labels.CHECK_ID, "")
+        if held.check_id:
+            self.by_check_id[held.check_id] = held
 
     def _end_instance(self, held: LocalInstance, phase: Phase = Phase.ENDED) -> None:
         """Forget an instance regardless of its claims. The next write of its key deletes its record."""

@@ -66,6 +66,11 @@ class Registry:
         held = self._state.by_local_id.get(local_id)
         return "" if held is None else held.key
 
+    def find_id_by_check(self, check_id: str) -> str:
+        """Return the ID that `find_key` takes, given the `CHECK_ID` in the metadata; empty if there is none."""
+        held = self._state.by_check_id.get(check_id)
+        return "" if held is None else held.local_id
+
     def unhealthy_instances(self) -> Iterator[discovery_pb2.Instance]:
         """Return the local instances that are unhealthy, excluding those that drain or are in maintenance."""
         store = self._driver.engine.store

@@ -58,7 +58,7 @@ def encode_version(record: Record, state: VersionState.ValueType, replaced_by: R
             dot.origin.node_id, dot.origin.generation = write.origin
             dot.sequence = write.sequence
     if record.lineage is not None:
-        version.rank = rank_of_record(record)
+        version.rank, version.flags = rank_of_record(record), record.lineage.flags
     if (lease := record.lease) is not None:
         version.node_bound = lease.node_bound
         if lease.expires_at:

@@ -103,7 +103,7 @@ class HttpPort:
         """Start serving the API and the metrics."""
         self._metrics = Metrics(node, methods, registry)
         self._calls = JsonCalls(methods, node.clients, self._listener.limits)
-        self._consul = ConsulApi(node, methods, self._calls)
+        self._consul = ConsulApi(node, registry, methods, self._calls)
         self._requires_key_token = _requires_transport_identity(node)
         clients = node.certificates.clients
         self._tokens = lambda: clients.current.tokens if clients else ()

@@ -44,7 +44,7 @@ async def test_the_labels_reach_every_node_and_prometheus():
     async with cluster(2) as (a, b), a.register("web", 1, id="web 1", metadata={"v": "2", "é": ""}, tags=ROUTING_TAGS):
         await agree(a, b)
         [found] = await b.resolve("web", tags=ROUTING_TAGS[:2])
-        assert (found.id, found.metadata, found.weight, found.tags) == ("web 1", {"v": "2", "é": ""}, 1, ROUTING_TAGS)
+        assert (found.id, found.metadata, found.weight, found.tags) == ("web 1", {"v": "2", "é": ""}, 100, ROUTING_TAGS)
         assert len({found, found}) == 1
         [target] = json.loads((await ask_http(b.http_address, "/sd/prometheus")).text)
         assert (target["labels"]["__meta_gossip_id"], target["labels"]["__meta_gossip_metadata_v"]) == ("web 1", "2")
@@ -52,15 +52,18 @@ async def test_the_labels_reach_every_node_and_prometheus():
 
 async def test_a_canary_comes_first_by_its_weight():
     async with cluster(1, dns_listen="127.0.0.1:0") as (node,):
-        await node.renew("web", 1, **HOST, weight=9, ttl=3600), await node.renew("web", 2, **HOST, ttl=3600)
+        await node.renew("web", 1, **HOST, ttl=3600), await node.renew("web", 2, **HOST, weight=10, ttl=3600)
         firsts = Counter([(await node.resolve("web"))[0].port for _ in range(400)])
-        assert 12 < firsts[2] < 80  # 40 are expected, with a deviation of 6
+        assert 12 < firsts[2] < 80  # 36 are expected, with a deviation of 6
         records = data(await ask_dns(node, query("web.service.gossip", "SRV")))
-        assert sorted(records) == ["0 1 2 c0000207.addr.gossip.", "0 9 1 c0000207.addr.gossip."]
+        assert sorted(records) == ["0 1 2 c0000207.addr.gossip.", "0 10 1 c0000207.addr.gossip."]
+        await node.renew("web", 1, **HOST, weight=99_999), await node.renew("web", 2, **HOST, weight=1)
+        records = data(await ask_dns(node, query("web.service.gossip", "SRV")))
+        assert sorted(one.split()[1] for one in records) == ["1", "49999"]
 
 
 def test_watches_put_a_canary_first_by_its_weight():
-    listed = [{"port": 1, "weight": 9}, {"port": 2}]
+    listed = [{"port": 1}, {"port": 2, "weight": 10}]
     response = discovery_pb2.DiscoveryServiceWatchResponse(instances=listed, zone_ranks={"": 0})
     assert 12 < Counter(watch_service().read(response)[0].port for _ in range(400))[2] < 80
 

@@ -61,6 +61,33 @@ async def test_the_commands_write_and_show_the_flags(node):
     assert [one["flags"] for one in json.loads(await run("list", "--linearizable", "--output", "json"))] == [7]
 
 
+@pytest.fixture
+async def with_history():
+    async with Node(config(history_prefixes="*")) as node:
+        await node.wait_ready()
+        yield node
+
+
+async def test_an_update_and_a_restored_version_keep_the_flags(with_history):
+    node = with_history
+    await node.kv.put("key", "1", flags=7)
+    assert (await node.kv.update("key", lambda _: "2")).flags == (await node.kv.get("key")).flags == 7
+    await node.kv.put("key", "3")
+    await node.kv.restore((await node.kv.history("key"))[1])
+    assert ((entry := await node.kv.get("key")).value, entry.flags) == ("2", 7)
+
+
+@pytest.mark.real
+@pytest.mark.parametrize("words", ["key", "--prefix k --since 1h", "--prefix k --since 1h --unchecked"])
+async def test_the_restore_command_keeps_the_flags(with_history, words):
+    node = with_history
+    await node.kv.put("key", "v", flags=7), await node.kv.delete("key")
+    await asyncio.to_thread(
+        CliRunner().invoke, root, ["--address", node.client_address, "kv", "restore", *words.split()]
+    )
+    assert await list_flags(node) == {"key": 7}
+
+
 async def test_flags_are_rejected_if_they_could_be_lost(node):
     for flags in -1, 2**64:
         with pytest.raises(InvalidArgumentError, match="flags"):

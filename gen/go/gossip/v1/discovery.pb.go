@@ -231,7 +231,7 @@ type Instance struct {
 	Id string `protobuf:"bytes,14,opt,name=id,proto3" json:"id,omitempty"`
 	// The metadata that its registration states.
 	Metadata map[string]string `protobuf:"bytes,15,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Its share of the requests among equally near instances, 1 to 65,535. Release 0.12.0 sends 0, which means 1.
+	// Its share of the requests among equally near instances, 1 to 100,000. Release 0.12.0 sends 0, which means 100.
 	Weight uint32 `protobuf:"varint,16,opt,name=weight,proto3" json:"weight,omitempty"`
 	// If `address` is a host name: the IP address to which its node resolves that. Empty until a lookup has succeeded.
 	Ip string `protobuf:"bytes,17,opt,name=ip,proto3" json:"ip,omitempty"`
@@ -955,7 +955,7 @@ type Registration struct {
 	Id string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
 	// At most 64 pairs of printable text, and 4 KiB.
 	Metadata map[string]string `protobuf:"bytes,13,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// The instance's share of the requests among equally near instances, 1 to 65,535. Default: 1.
+	// The instance's share of the requests among equally near instances, 1 to 100,000. Default: 100.
 	Weight        *uint32 `protobuf:"varint,14,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -174,7 +174,9 @@ type Version struct {
 	NodeBound bool `protobuf:"varint,11,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
 	// An opaque sort key for a version that does not rank by `clock` and `dot`: a conditional write, which ranks with the
 	// write that it builds on, or a value that has been touched. Empty otherwise.
-	Rank          []byte `protobuf:"bytes,12,opt,name=rank,proto3" json:"rank,omitempty"`
+	Rank []byte `protobuf:"bytes,12,opt,name=rank,proto3" json:"rank,omitempty"`
+	// The `flags` that were written with the value.
+	Flags         uint64 `protobuf:"varint,13,opt,name=flags,proto3" json:"flags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -291,6 +293,13 @@ func (x *Version) GetRank() []byte {
 		return x.Rank
 	}
 	return nil
+}
+
+func (x *Version) GetFlags() uint64 {
+	if x != nil {
+		return x.Flags
+	}
+	return 0
 }
 
 // A period in which a journal may have missed versions.
@@ -998,7 +1007,7 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"credential\x18\x01 \x01(\tR\n" +
 	"credential\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
-	"\x04host\x18\x03 \x01(\tR\x04host\"\xca\x03\n" +
+	"\x04host\x18\x03 \x01(\tR\x04host\"\xe0\x03\n" +
 	"\aVersion\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12\x1b\n" +
@@ -1015,7 +1024,8 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"expireTime\x12\x1d\n" +
 	"\n" +
 	"node_bound\x18\v \x01(\bR\tnodeBound\x12\x12\n" +
-	"\x04rank\x18\f \x01(\fR\x04rank\"\x94\x01\n" +
+	"\x04rank\x18\f \x01(\fR\x04rank\x12\x14\n" +
+	"\x05flags\x18\r \x01(\x04R\x05flags\"\x94\x01\n" +
 	"\n" +
 	"HistoryGap\x129\n" +
 	"\n" +

@@ -214,7 +214,7 @@ class Instance(_message.Message):
     id: _builtins.str
     """The ID that its registration states. May be empty."""
     weight: _builtins.int
-    """Its share of the requests among equally near instances, 1 to 65,535. Release 0.12.0 sends 0, which means 1."""
+    """Its share of the requests among equally near instances, 1 to 100,000. Release 0.12.0 sends 0, which means 100."""
     ip: _builtins.str
     """If `address` is a host name: the IP address to which its node resolves that. Empty until a lookup has succeeded."""
     is_permanent: _builtins.bool
@@ -624,7 +624,7 @@ class Registration(_message.Message):
     of one node, an ID has one instance and an instance has one ID; a call that breaks that is rejected.
     """
     weight: _builtins.int
-    """The instance's share of the requests among equally near instances, 1 to 65,535. Default: 1."""
+    """The instance's share of the requests among equally near instances, 1 to 100,000. Default: 100."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
         """At most 64 tags of printable text and 8 KiB, with those of the instance's other registrations. A tag `NAME=VALUE`

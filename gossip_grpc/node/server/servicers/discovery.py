@@ -8,6 +8,7 @@ from contextlib import aclosing, suppress
 from functools import partial
 from typing import Any
 
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT
 from gossip_grpc.common.partitions import PARTITIONED_STATUSES
 from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX, key_at_node
 from gossip_grpc.core.liveness.sync_state import SyncState
@@ -380,7 +381,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         if check is not None and (check.heartbeat or check.deregister_after) and ttl != math.inf:
             field = "check.heartbeat" if check.heartbeat else "check.deregister_after"
             raise LocalError(f"{field} needs a permanent registration, because any other ends by itself", field=field)
-        weight = registration.weight if registration.HasField("weight") else 1
+        weight = registration.weight if registration.HasField("weight") else DEFAULT_WEIGHT
         hold = _check_hold(registration.hold) if registration.HasField("hold") else None
         is_draining = registration.draining and not (hold is not None and registration.serves_under_hold)
         instance = discovery_pb2.Instance(

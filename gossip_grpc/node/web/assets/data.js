@@ -157,7 +157,7 @@ export class Keys extends PrefixTable {
 
   showHistory(key, view, { onRestored, ...options } = {}) {
     const restore = async (version, seen, signal) => {
-      const put = () => (version.isDelete ? null : { value: version.value, ...keepExpiry(version) });
+      const put = () => (version.isDelete ? null : { value: version.value, ...(version.flags && { flags: version.flags }), ...keepExpiry(version) });
       const result = await this.changeKey(version.key, seen, "Restore anyway", put, signal, `Restored ${quoted(version.key)}.`);
       if (result) onRestored?.();
       return result;

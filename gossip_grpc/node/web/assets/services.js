@@ -127,7 +127,7 @@ export class Instances extends Table {
     return this.firstRows(items.sort(byState), describeHealth(items) + this.catalog.caveat);
   }
 
-  row({ endpoint, state, cause, maintenance, nodeId, zone, tags = [], id, weight = 1, metadata, isPermanent, isForeign }) {
+  row({ endpoint, state, cause, maintenance, nodeId, zone, tags = [], id, weight = 100, metadata, isPermanent, isForeign }) {
     const notes = [id, isPermanent && "permanent", isForeign && "private to its site"].filter(Boolean).join(", ");
     return h(
       "tr",

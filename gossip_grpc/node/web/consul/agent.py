@@ -6,6 +6,7 @@ from gossip_grpc.errors import LocalError, NotFoundError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Registration
 from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.labels import CHECK_ID
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.definitions import parse_body, parse_definition
 from gossip_grpc.node.web.consul.queries import Query
@@ -17,18 +18,39 @@ DEFAULT_REASON = "requested through Consul's API, without a reason"
 
 def query_services(request: ConsulRequest) -> Query:
     async def read() -> Result:
-        found = await _list_own(request)
-        return build_list_result(request, {documents.id_of(one): documents.describe_service(one) for one in found})
+        return build_list_result(request, await _describe_own(request))
 
     return Query(read)
 
 
+def query_service(request: ConsulRequest) -> Query:
+    async def read() -> Result:
+        found = await _find_by_id(request)
+        units = documents.find_weight_units([found, *await _list_all(request, found.service)])
+        return build_list_result(request, documents.describe_service(found, units))
+
+    return Query(read)
+
+
+def query_checks(request: ConsulRequest) -> Query:
+    async def read() -> Result:
+        checks = map(documents.describe_check, await _list_own(request))
+        return build_list_result(request, {check["CheckID"]: check for check in checks})
+
+    return Query(read)
+
+
+async def _describe_own(request: ConsulRequest) -> documents.Document:
+    listed = await _list_all(request)
+    units, own = documents.find_weight_units(listed), request.node.config.node_id
+    return {documents.id_of(one): documents.describe_service(one, units) for one in listed if one.node_id == own}
+
+
 async def register(request: ConsulRequest) -> Result:
     registration, starts_passing = parse_definition(request.body)
-    if check_id := registration.metadata.get(documents.CHECK_ID):
-        owner = await _find_by_check(request, check_id)
-        if owner is not None and owner.id != registration.id:
-            raise LocalError(f"another instance at this node has the check ID {check_id[:80]!r}; use another ID")
+    check_id = registration.metadata.get(CHECK_ID) or documents.CHECK_ID_PREFIX + registration.id
+    if (owner := await _find_by_check(request, check_id)) is not None and owner.id != registration.id:
+        raise LocalError(f"another instance at this node has the check ID {check_id[:80]!r}; use another ID")
     asked = discovery_pb2.DiscoveryServiceRegisterRequest(registration=registration, is_permanent=True)
     try:
         response = await request.call("DiscoveryService/Register", asked)
@@ -125,11 +147,10 @@ async def _find_by_id(request: ConsulRequest) -> Instance:
 
 
 async def _find_by_check(request: ConsulRequest, check_id: str) -> Instance | None:
-    """Only a check ID that a client has chosen needs a search."""
-    found = await _find_by_local_id(request, check_id.removeprefix(documents.CHECK_ID_PREFIX))
-    if found is not None and documents.check_id_of(found) == check_id:
-        return found
-    return next((one for one in await _list_own(request) if documents.check_id_of(one) == check_id), None)
+    """Return the instance that has a check. Only one with an ID can get its heartbeats here."""
+    local_id = request.registry.find_id_by_check(check_id) or check_id.removeprefix(documents.CHECK_ID_PREFIX)
+    found = await _find_by_local_id(request, local_id)
+    return found if found is not None and documents.check_id_of(found) == check_id else None
 
 
 async def _find_by_local_id(request: ConsulRequest, local_id: str) -> Instance | None:
@@ -140,7 +161,10 @@ async def _find_by_local_id(request: ConsulRequest, local_id: str) -> Instance |
 
 
 async def _list_own(request: ConsulRequest, service: str = "") -> list[Instance]:
-    pages = await request.list_pages(
-        "DiscoveryService/List", discovery_pb2.DiscoveryServiceListRequest(service=service)
-    )
-    return [one for page in pages for one in page.instances if one.node_id == request.node.config.node_id]
+    return [one for one in await _list_all(request, service) if one.node_id == request.node.config.node_id]
+
+
+async def _list_all(request: ConsulRequest, service: str = "") -> list[Instance]:
+    asked = discovery_pb2.DiscoveryServiceListRequest(service=service)
+    pages = await request.list_pages("DiscoveryService/List", asked)
+    return [one for page in pages for one in page.instances if not one.is_foreign]

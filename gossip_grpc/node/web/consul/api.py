@@ -5,6 +5,7 @@ from http import HTTPStatus
 
 from gossip_grpc.errors import NotReadyError, ProtocolError, Reason
 from gossip_grpc.node.calls.caller import client_of
+from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, AdmissionControl
 from gossip_grpc.node.server.methods import MethodTable
@@ -43,8 +44,9 @@ def adopt_token(exchange: HttpExchange) -> None:
 class ConsulApi:
     """Serves Consul's API for one run of a node. The port has checked TLS and the origin."""
 
-    def __init__(self, node: RunningNode, methods: MethodTable, calls: JsonCalls) -> None:
+    def __init__(self, node: RunningNode, registry: Registry, methods: MethodTable, calls: JsonCalls) -> None:
         self._node = node
+        self._registry = registry
         self._methods = methods
         self._calls = calls
         self._admission = AdmissionControl()
@@ -79,7 +81,7 @@ class ConsulApi:
             exchange.extra_headers.append(("allow", allowed := ", ".join(routes)))
             await _send(exchange, encode_error(f"this endpoint requires {allowed}", HTTPStatus.METHOD_NOT_ALLOWED))
             return
-        request = ConsulRequest(self._node, self._methods, exchange, name, route.parameters)
+        request = ConsulRequest(self._node, self._registry, self._methods, exchange, name, route.parameters)
         has_value = isinstance(route, WriteRoute) and route.write is keys.put_key
         limit = self._node.limits.max_value_bytes if has_value else SMALL_MESSAGE_BYTES
         with await self._admission.acquire_permit(client_of(request.caller), reservation.client) as permit:

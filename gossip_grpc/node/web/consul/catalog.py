@@ -4,36 +4,52 @@ from collections.abc import Callable
 from functools import partial
 
 from gossip_grpc.errors import LocalError, NotReadyError
-from gossip_grpc.gen.gossip.v1 import cluster_pb2, discovery_pb2
+from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.completeness import assess_list
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.documents import Document
-from gossip_grpc.node.web.consul.nodes import find_member
+from gossip_grpc.node.web.consul.nodes import find_member, list_members
 from gossip_grpc.node.web.consul.queries import Query, check_synced, follow_keys, follow_members
 from gossip_grpc.node.web.consul.requests import ConsulRequest
 from gossip_grpc.node.web.consul.results import Result, build_list_result
 
-_STATES = ("any", "passing", "warning", "critical")
+type _Units = dict[str, int]
+type _Describe = Callable[[list[Instance], _Units], object]
 
-_LISTED_STATUSES = (cluster_pb2.MEMBER_STATUS_ALIVE, cluster_pb2.MEMBER_STATUS_SUSPECT, cluster_pb2.MEMBER_STATUS_DEAD)
+_STATES = ("any", "passing", "warning", "critical")
 
 
 def query_nodes(request: ConsulRequest) -> Query:
     async def read() -> Result:
         check_synced(request, needs_majority=not request.read_flag("stale"))
-        asked = cluster_pb2.ClusterServiceListMembersRequest(statuses=_LISTED_STATUSES)
-        members = (
-            one for page in await request.list_pages("ClusterService/ListMembers", asked) for one in page.members
-        )
+        members = await list_members(request)
         return build_list_result(request, [documents.describe_node(one, request.datacenter) for one in members])
 
     return Query(read, partial(follow_members, request))
 
 
+def query_node(request: ConsulRequest) -> Query:
+    def describe(found: list[Instance], units: _Units) -> Document | None:
+        if not (member := find_member(request, request.name)).peer_address:
+            return None
+        own = (documents.describe_service(one, units) for one in found if one.node_id == request.name)
+        services = {service["ID"]: service for service in own}
+        return {"Node": documents.describe_node(member, request.datacenter), "Services": services}
+
+    return _query_instances(request, "", describe)
+
+
+def query_node_checks(request: ConsulRequest) -> Query:
+    def describe(found: list[Instance], _: _Units) -> list[Document]:
+        return [documents.describe_check(one) for one in found if one.node_id == request.name]
+
+    return _query_instances(request, "", describe)
+
+
 def query_services(request: ConsulRequest) -> Query:
-    def describe(found: list[Instance]) -> Document:
+    def describe(found: list[Instance], _: _Units) -> Document:
         tags: dict[str, set[str]] = {}
         for instance in found:
             tags.setdefault(instance.service, set()).update(instance.tags)
@@ -43,20 +59,20 @@ def query_services(request: ConsulRequest) -> Query:
 
 
 def query_service(request: ConsulRequest) -> Query:
-    def describe(found: list[Instance]) -> list[Document]:
+    def describe(found: list[Instance], units: _Units) -> list[Document]:
         nodes = _describe_nodes(request, found)
-        return [_flatten(nodes[one.node_id], documents.describe_service(one)) for one in found]
+        return [_flatten(nodes[one.node_id], documents.describe_service(one, units)) for one in found]
 
     return _query_instances(request, instances.check_service(request.name), describe)
 
 
 def query_health(request: ConsulRequest) -> Query:
-    def describe(found: list[Instance]) -> list[Document]:
+    def describe(found: list[Instance], units: _Units) -> list[Document]:
         nodes = _describe_nodes(request, found)
         return [
             {
                 "Node": nodes[one.node_id],
-                "Service": documents.describe_service(one),
+                "Service": documents.describe_service(one, units),
                 "Checks": [documents.describe_check(one)],
             }
             for one in found
@@ -67,20 +83,20 @@ def query_health(request: ConsulRequest) -> Query:
 
 def query_checks(request: ConsulRequest) -> Query:
     service = instances.check_service(request.name)
-    return _query_instances(request, service, lambda found: list(map(documents.describe_check, found)))
+    return _query_instances(request, service, lambda found, _: list(map(documents.describe_check, found)))
 
 
 def query_state(request: ConsulRequest) -> Query:
     if request.name not in _STATES:
         raise LocalError(f"the state is {request.name[:40]!r}; expected one of {', '.join(_STATES)}")
 
-    def describe(found: list[Instance]) -> list[Document]:
+    def describe(found: list[Instance], _: _Units) -> list[Document]:
         return [documents.describe_check(one) for one in found if request.name in ("any", documents.status_of(one))]
 
     return _query_instances(request, "", describe)
 
 
-def _query_instances(request: ConsulRequest, service: str, describe: Callable[[list[Instance]], object]) -> Query:
+def _query_instances(request: ConsulRequest, service: str, describe: _Describe) -> Query:
     """Return the query of one service, or of all if the name is empty."""
     tags, only_passing = frozenset(request.read_texts("tag")), request.read_flag("passing")
 
@@ -88,17 +104,13 @@ def _query_instances(request: ConsulRequest, service: str, describe: Callable[[l
         check_synced(request, needs_majority=not request.read_flag("stale"))
         asked = discovery_pb2.DiscoveryServiceListRequest(service=service)
         pages = await request.list_pages("DiscoveryService/List", asked)
-        found = [
-            one
-            for page in pages
-            for one in page.instances
-            if not one.is_foreign and instances.is_selected(one, tags, include_unhealthy=not only_passing)
-        ]
+        listed = [one for page in pages for one in page.instances if not one.is_foreign]
+        found = [one for one in listed if instances.is_selected(one, tags, include_unhealthy=not only_passing)]
         # After its own restart, a node lists instances as unhealthy only because it has not checked them yet.
         is_unchecked = only_passing and not found and _has_returning_instances(request, service, tags)
         if is_unchecked or any(page.is_incomplete for page in pages):
             raise NotReadyError("nodes have only just started, so running instances may be missing; retry shortly")
-        return build_list_result(request, describe(found))
+        return build_list_result(request, describe(found, documents.find_weight_units(listed)))
 
     return Query(read, partial(follow_keys, request, (instances.prefix_of(service),)))
 

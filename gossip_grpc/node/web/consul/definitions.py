@@ -7,10 +7,11 @@ from urllib.parse import urlsplit
 
 from google.protobuf.duration_pb2 import Duration
 
-from gossip_grpc.common.instance_lists import MAX_WEIGHT
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT
 from gossip_grpc.common.parsing import is_loopback
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Registration
+from gossip_grpc.node.discovery.labels import CHECK_ID
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.requests import parse_seconds, unsupported_error
 from gossip_grpc.node.wire.common import encode_duration
@@ -26,7 +27,7 @@ _SERVICE_FIELDS = ("ID", "Name", "Address", "Port", "Tags", "Meta", "Weights", "
 _CHECK_KINDS = ("TTL", "HTTP", "TCP", "GRPC")
 _HEARTBEAT_FIELDS = ("CheckID", "Name", "Notes", "Status", "DeregisterCriticalServiceAfter", *_CHECK_KINDS)
 _PROBE_FIELDS = ("Interval", "Timeout", "Method", "TLSSkipVerify", "SuccessBeforePassing", "FailuresBeforeCritical")
-_CHECK_LABELS = {"CheckID": documents.CHECK_ID, "Name": documents.CHECK_NAME, "Notes": documents.CHECK_NOTES}
+_CHECK_LABELS = {"CheckID": CHECK_ID, "Name": documents.CHECK_NAME, "Notes": documents.CHECK_NOTES}
 _TYPE_NAMES = {str: "a string", int: "an integer", bool: "true or false", list: "a list", dict: "an object"}
 
 
@@ -111,8 +112,8 @@ def parse_definition(body: bytes) -> Definition:
     )
     if "Weights" in service:
         weights = Fields(service.read("Weights", dict), ("Passing", "Warning"), "Weights.")
-        registration.weight = weights.read_count("Passing", MAX_WEIGHT)
-        if (warning := weights.read_count("Warning", MAX_WEIGHT)) != 1:
+        registration.weight = DEFAULT_WEIGHT * weights.read_count("Passing", MAX_WEIGHT // DEFAULT_WEIGHT)
+        if (warning := weights.read_count("Warning", MAX_WEIGHT // DEFAULT_WEIGHT)) != 1:
             registration.metadata[documents.WARNING_WEIGHT] = str(warning)
     checks = [one for one in (service.read("Check", dict), *service.read("Checks", list)) if not _is_empty(one)]
     if len(checks) > 1:
@@ -139,8 +140,8 @@ def _add_check(registration: Registration, given: object) -> bool:
     registration.metadata.update(
         {label: check.read(name, str) for name, label in _CHECK_LABELS.items() if name in check}
     )
-    if registration.metadata.get(documents.CHECK_ID) == documents.CHECK_ID_PREFIX + registration.id:
-        del registration.metadata[documents.CHECK_ID]
+    if registration.metadata.get(CHECK_ID) == documents.CHECK_ID_PREFIX + registration.id:
+        del registration.metadata[CHECK_ID]
     return status == "passing"
 
 

@@ -1,15 +1,20 @@
 """Describes members and instances in the JSON of Consul's nodes, services and checks."""
 
+from collections.abc import Iterable, Mapping
+from itertools import groupby
+from operator import attrgetter
 from typing import Any
 
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, find_weight_unit
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import Member
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
+from gossip_grpc.node.discovery.labels import CHECK_ID
 from gossip_grpc.process.config import addresses
 
 type Document = dict[str, Any]
 
-CHECK_ID, CHECK_NAME, CHECK_NOTES = "consul-check-id", "consul-check-name", "consul-check-notes"
+CHECK_NAME, CHECK_NOTES = "consul-check-name", "consul-check-notes"
 WARNING_WEIGHT = "consul-warning-weight"
 RESERVED_METADATA = frozenset({CHECK_ID, CHECK_NAME, CHECK_NOTES, WARNING_WEIGHT})
 """The metadata that keeps the fields which an instance lacks. Consul reserves the prefix, so no client uses it."""
@@ -41,7 +46,14 @@ def describe_node(member: Member, datacenter: str) -> Document:
     }
 
 
-def describe_service(instance: Instance) -> Document:
+def find_weight_units(listed: Iterable[Instance]) -> dict[str, int]:
+    """Return for each service the native weight that Consul's 1 stands for: the default, unless that leaves a rest."""
+    by_service = groupby(sorted(listed, key=attrgetter("service")), attrgetter("service"))
+    return {service: find_weight_unit(one.weight for one in group) for service, group in by_service}
+
+
+def describe_service(instance: Instance, units: Mapping[str, int]) -> Document:
+    unit = units[instance.service]
     warning = instance.metadata.get(WARNING_WEIGHT, "")
     is_number = warning.isascii() and warning.isdecimal() and len(warning) <= 5  # a native client may write anything
     return {
@@ -51,7 +63,10 @@ def describe_service(instance: Instance) -> Document:
         "Port": instance.port,
         "Tags": list(instance.tags),
         "Meta": {name: value for name, value in sorted(instance.metadata.items()) if name not in RESERVED_METADATA},
-        "Weights": {"Passing": instance.weight or 1, "Warning": int(warning) if is_number else 1},
+        "Weights": {
+            "Passing": instance.weight // unit,
+            "Warning": (int(warning) if is_number else 1) * DEFAULT_WEIGHT // unit,
+        },
         "EnableTagOverride": False,
     }
 

@@ -1,12 +1,47 @@
-"""The endpoints that describe the node itself. Any authenticated client may call them, and none of them blocks."""
+"""The endpoints that describe the node and its members. None of them blocks."""
 
+from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import Member
 from gossip_grpc.node.server.diagnostics.conditions import has_linearizable_conditions
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.queries import Query
-from gossip_grpc.node.web.consul.requests import ConsulRequest
+from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
 from gossip_grpc.node.web.consul.results import Result, build_list_result
 from gossip_grpc.node.wire.members import encode_member
+from gossip_grpc.process.config import addresses
+
+_SERF_STATUSES = {
+    cluster_pb2.MEMBER_STATUS_ALIVE: 1,
+    cluster_pb2.MEMBER_STATUS_SUSPECT: 1,
+    cluster_pb2.MEMBER_STATUS_DEAD: 4,
+}
+"""The members that are listed. Consul too shows a suspect as alive."""
+
+
+async def list_members(request: ConsulRequest) -> list[Member]:
+    asked = cluster_pb2.ClusterServiceListMembersRequest(statuses=_SERF_STATUSES)
+    return [one for page in await request.list_pages("ClusterService/ListMembers", asked) for one in page.members]
+
+
+def query_members(request: ConsulRequest) -> Query:
+    if request.read_text("segment") not in ("", "_all"):
+        raise unsupported_error("a network segment")
+
+    def describe(member: Member) -> documents.Document:
+        host, port = addresses.parse(member.peer_address)
+        tags = {"role": "node", "dc": request.datacenter}
+        return {
+            "Name": member.node_id,
+            "Addr": host,
+            "Port": port,
+            "Tags": tags,
+            "Status": _SERF_STATUSES[member.status],
+        }
+
+    async def read() -> Result:
+        return build_list_result(request, list(map(describe, await list_members(request))))
+
+    return Query(read)
 
 
 def find_member(request: ConsulRequest, name: str) -> Member:

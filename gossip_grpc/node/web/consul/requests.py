@@ -9,6 +9,7 @@ from gossip_grpc.common import parsing
 from gossip_grpc.core.model.limits import MAX_PAGE, UINT64_MAX
 from gossip_grpc.errors import LimitError, LocalError, Reason
 from gossip_grpc.node.calls.caller import token_of
+from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.response_budget import require_room
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
@@ -58,9 +59,16 @@ class ConsulRequest:
     """
 
     def __init__(
-        self, node: RunningNode, methods: MethodTable, exchange: HttpExchange, name: str, parameters: Collection[str]
+        self,
+        node: RunningNode,
+        registry: Registry,
+        methods: MethodTable,
+        exchange: HttpExchange,
+        name: str,
+        parameters: Collection[str],
     ) -> None:
         self.node = node
+        self.registry = registry
         self.caller = HttpCaller(exchange)
         self.path = exchange.path
         self.body = b""

@@ -35,23 +35,28 @@ ROUTES: dict[str, dict[str, ReadRoute | WriteRoute]] = {
     },
     "catalog/datacenters": {"GET": ReadRoute(nodes.query_datacenters)},
     "catalog/nodes": {"GET": ReadRoute(catalog.query_nodes, _CATALOG)},
+    "catalog/node/": {"GET": ReadRoute(catalog.query_node, _CATALOG)},
     "catalog/services": {"GET": ReadRoute(catalog.query_services, _CATALOG)},
     "catalog/service/": {"GET": ReadRoute(catalog.query_service, (*_CATALOG, "tag"))},
     "health/service/": {"GET": ReadRoute(catalog.query_health, (*_CATALOG, "tag", "passing"))},
     "health/checks/": {"GET": ReadRoute(catalog.query_checks, _CATALOG)},
+    "health/node/": {"GET": ReadRoute(catalog.query_node_checks, _CATALOG)},
     "health/state/": {"GET": ReadRoute(catalog.query_state, _CATALOG)},
     "status/leader": {"GET": ReadRoute(nodes.query_leader)},
     "agent/self": {"GET": ReadRoute(nodes.query_self)},
+    "agent/members": {"GET": ReadRoute(nodes.query_members, ("stale", "segment"))},
+    "agent/checks": {"GET": ReadRoute(agent.query_checks)},
     "agent/services": {"GET": ReadRoute(agent.query_services)},
     # An instance has one check, which a registration always replaces.
     "agent/service/register": {"PUT": WriteRoute(agent.register, ("replace-existing-checks",))},
     "agent/service/deregister/": {"PUT": WriteRoute(agent.deregister)},
     "agent/service/maintenance/": {"PUT": WriteRoute(agent.set_maintenance, ("enable", "reason"))},
+    "agent/service/": {"GET": ReadRoute(agent.query_service)},
     "agent/check/pass/": {"PUT": WriteRoute(agent.pass_check, ("note",))},
     "agent/check/fail/": {"PUT": WriteRoute(agent.fail_check, ("note",))},
     "agent/check/update/": {"PUT": WriteRoute(agent.update_check)},
 }
-"""By path and HTTP method. A path that ends in a slash is followed by a name."""
+"""By path and HTTP method. A path that ends in a slash is followed by a name. The first match counts."""
 
 
 def find_routes(path: str) -> tuple[dict[str, ReadRoute | WriteRoute], str]:

@@ -69,7 +69,7 @@ async def test_a_query_reads_nothing_while_other_data_changes_and_keeps_its_inde
     waiting = await block(node, "health/service/web?", last)
     await get(node, "status/leader")
     reads = methods.calls["/gossip.v1.DiscoveryService/List"]
-    await register(node, "db")
+    await node.renew("db", 80)
     await put(node, "kv/web", b"v")
     began = asyncio.get_running_loop().time()
     idle = await get(node, "kv/a?index=1&wait=300ms")

@@ -8,6 +8,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.errors import LocalError
 from gossip_grpc.node.web.consul.definitions import parse_definition
+from gossip_grpc.node.web.consul.requests import ConsulRequest
 from tests.node.copies.test_copies import cut_off
 from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
 from tests.support.nodes import cluster, config, until
@@ -31,11 +32,43 @@ async def test_a_definition_comes_back_in_every_listing(node: Node) -> None:
     assert (await get(node, "catalog/services")).document == {"web": ["rule=Host(`a`)", "v2"]}
     assert (await get(node, "catalog/nodes")).document == [entry["Node"]]
     assert (await get(node, "agent/services")).document == {"web-1": entry["Service"]}
+    assert (await get(node, "agent/service/web-1")).document == entry["Service"]
+    assert (await get(node, "agent/checks")).document == {"beat": entry["Checks"][0]}
+    assert (await get(node, "health/node/a")).document == entry["Checks"]
+    assert (await get(node, "catalog/node/a")).document == {
+        "Node": entry["Node"],
+        "Services": {"web-1": entry["Service"]},
+    }
+    assert [(await get(node, f"{kind}/node/b")).document for kind in ("health", "catalog")] == [[], None]
+    assert [(one["Name"], one["Status"]) for one in (await get(node, "agent/members")).document] == [("a", 1)]
     assert (await get(node, "agent/self")).document["Config"] == {"Datacenter": "dc1", "NodeName": "a"}
     assert (await get(node, "status/leader")).document == node.peer_address
-    assert [one.weight for one in await node.resolve("web")] == [5]
+    assert [one.weight for one in await node.resolve("web")] == [500]
     other = {"Name": "db", "Port": 1, "Check": check}
     assert (await send(node, "PUT", "agent/service/register", other)).status == 400
+
+
+async def test_the_weights_of_both_apis_keep_their_ratios(node: Node) -> None:
+    async def list_weights(query: str = "") -> list[int]:
+        return [one["ServiceWeights"]["Passing"] for one in (await get(node, f"catalog/service/web?{query}")).document]
+
+    await register(node, port=1, ID="usual", Tags=["v1"])
+    await register(node, port=2, ID="large", Weights={"Passing": 3, "Warning": 1})
+    await node.renew("web", 3, address="127.0.0.1")
+    assert await list_weights() == [1, 3, 1]
+    await node.renew("web", 4, address="127.0.0.1", weight=5)
+    assert (await list_weights(), await list_weights("tag=v1")) == ([20, 60, 20, 1], [20])
+    assert [one.weight async for one in node.instances()] == [100, 300, 100, 5]
+
+
+async def test_a_heartbeat_finds_its_own_check_id_without_a_listing(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.delattr(ConsulRequest, "list_pages")
+    for check_id in ("old", "new"):
+        await register(node, Check={"CheckID": check_id, "TTL": "1h"})
+    statuses = [(await send(node, "PUT", f"agent/check/pass/{one}")).status for one in ("old", "service:web", "new")]
+    assert (statuses, len(await node.resolve("web"))) == ([404, 404, 200], 1)
 
 
 async def test_a_native_instance_gets_an_id(node: Node) -> None:
