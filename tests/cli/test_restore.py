@@ -19,7 +19,7 @@ from gossip_grpc import Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import backups, files
+from gossip_grpc.node.storage import backups, data_directory
 from tests.support.nodes import agree, config, settle, wait_until
 from tests.support.processes import DEADLINE
 
@@ -129,7 +129,9 @@ async def test_a_database_without_its_log_is_never_restored_silently(tmp_path: P
 
     assert restore(database, tmp_path / "named").stderr == ""
     (tmp_path / "piped").mkdir()
-    (tmp_path / "piped" / files.LOCK).touch()  # left by an earlier node, so it says nothing about the piped database
+    (
+        tmp_path / "piped" / data_directory.LOCK
+    ).touch()  # left by an earlier node, so it says nothing about the piped database
     assert "Warning" in restore("-", tmp_path / "piped", database.read_bytes()).stderr
     assert backups.inspect(tmp_path / "piped").counts[Kind.REGISTER] == 2
 

@@ -108,7 +108,7 @@ ELSEWHERE = {
     "lab/demo/services.py": "a list of the package",
     "node/bare_node.py": "ports and disks",
     "node/server/servicers/cluster.py": "a copy of the database",
-    "node/storage/files.py": "the database",
+    "node/storage/database_checks.py": "the database",
     "node/storage/writer.py": "likewise",
     "node/storage/log_frames.py": "its write-ahead log",
     "node/storage/log_marker.py": "its marker of that log",

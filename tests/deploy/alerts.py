@@ -23,7 +23,7 @@ from pathlib import Path
 from typing import Any
 
 from gossip_grpc import AsyncClient, ClusterKeyFile, GossipError
-from gossip_grpc.node.storage.files import DATABASE
+from gossip_grpc.node.storage.data_directory import DATABASE
 from gossip_grpc.process.security.access import new_token
 from gossip_grpc.process.security.cluster_key import Authority, new_key, parse_keys
 from tests.support.networks import CLIENT_PORT, Cluster, Network

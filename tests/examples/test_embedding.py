@@ -25,7 +25,7 @@ from gossip_grpc import BlockingNode, Config, ConfigError, KeyNotFoundError, Nod
 from gossip_grpc.client import AsyncClient, Client, KeyValueEventKind, MemberStatus
 from gossip_grpc.node.embedding.node import run_loop
 from gossip_grpc.node.server.transport.listeners import Servers
-from gossip_grpc.node.storage.files import Directory
+from gossip_grpc.node.storage.data_directory import Directory
 from gossip_grpc.node.storage.writer import Storage
 from tests.support.nodes import config, threads, wait_until
 from tests.support.ports import closed_port, free_ports

@@ -19,7 +19,7 @@ OTHER_USES = {
     "common.platforms.children": {"getpid"},
     "common.platforms.signals": {"getpid"},  # process 1 of a container
     "common.platforms.forks": {"register_at_fork", "register_fork_hooks"},  # the call that Windows lacks
-    "node.storage.files": {"getpid"},  # names the owner in a lock file
+    "node.storage.data_directory": {"getpid"},  # names the owner in a lock file
 }
 
 

@@ -36,8 +36,9 @@ from gossip_grpc.node.fleet.heartbeats import ClientHeartbeats
 from gossip_grpc.node.fleet.sync_preference import SyncPreference
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.queries.asking import NodeQueries
+from gossip_grpc.node.server.access.audit import AuditLog
 from gossip_grpc.node.server.access.certificates import Certificates
-from gossip_grpc.node.server.access.rights import AccessGuard, AuditLog
+from gossip_grpc.node.server.access.guard import AccessGuard
 from gossip_grpc.node.server.diagnostics.memory import MemoryAccount
 from gossip_grpc.node.server.diagnostics.saturation import SaturationMonitor
 from gossip_grpc.node.server.diagnostics.vitals import Vitals

@@ -13,7 +13,11 @@ from typing import IO
 from gossip_grpc.common import paths
 from gossip_grpc.common.input_files import rewind_stream
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import files, schema
+from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage.connections import connect_to_read, wal_path
+from gossip_grpc.node.storage.data_directory import DATABASE, LOCK
+from gossip_grpc.node.storage.database_checks import check_database, check_log_matches, has_lost_commits
+from gossip_grpc.node.storage.disk_errors import UnusableDatabaseError, unreadable_error
 from gossip_grpc.node.storage.log_frames import verify_log
 from gossip_grpc.node.storage.log_marker import MIN_PAGE_BYTES, has_frames, is_complete_copy, is_without_log
 from gossip_grpc.node.storage.promises import read_promise
@@ -32,16 +36,16 @@ _COPY_BYTES = 1 << 20
 
 
 def check_backup(backup: Path, name: str) -> Head:
-    """Like `files.check_database`, but errors give advice for a backup instead of a node's own database."""
-    files.check_log_matches(backup, name)
+    """Like `check_database`, but errors give advice for a backup instead of a node's own database."""
+    check_log_matches(backup, name)
     try:
-        head = files.check_database(backup, name)
+        head = check_database(backup, name)
         if backup.stat().st_size % MIN_PAGE_BYTES:  # SQLite pads the last page with zeros
-            raise files.unreadable_error(name, backup, "it is truncated")
+            raise unreadable_error(name, backup, "it is truncated")
     except ConfigError as error:
         if program := _detect_compression(backup):
             error.args = (f"{name}: {backup} is compressed; unpack it with `{program} -d` first",)
-        elif isinstance(error, files.UnusableDatabaseError):
+        elif isinstance(error, UnusableDatabaseError):
             error.args = (f"{error.problem}; {_DAMAGED_BACKUP_ADVICE}",)
         raise
     return head
@@ -53,7 +57,7 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
     Raises:
         ConfigError: it has, and `allow_missing` is false; or the log is damaged.
     """
-    has_log = has_frames(log := files.wal_path(database))
+    has_log = has_frames(log := wal_path(database))
     try:
         verify_log(log)
     except ValueError as error:
@@ -63,26 +67,26 @@ def check_log(database: Path, label: str, head: Head, *, allow_missing: bool) ->
             f"FILE: {label} is damaged ({error}). Copy the files again, or add --without-log to restore the writes "
             "before the damage"
         ) from error
-    if has_log and files.has_lost_commits(database):  # no error, since a copy can cause this too
+    if has_log and has_lost_commits(database):  # no error, since a copy can cause this too
         return f"{label} lacks its last writes: its log is damaged, or was copied before they were made"
     if not is_without_log(database, log):
         return ""
-    with contextlib.closing(files.connect_to_read(database)) as connection:
+    with contextlib.closing(connect_to_read(database)) as connection:
         is_complete = is_complete_copy(connection)
     # A node's first commit reserves sequences, so without any the database has not even that commit.
     if not (is_complete or (head.closed and head.sequence_reserve)):
         if allow_missing:
             return f"{label} lacks the writes that were in its log"
         raise ConfigError(
-            f"FILE: {label} is the {files.DATABASE} of a node that was running or killed, and its latest writes are in "
-            f"{files.DATABASE}-wal, which is missing or empty. Copy both files into one directory, and pass the path "
-            f"of {files.DATABASE}. If the log is lost, add --without-log"
+            f"FILE: {label} is the {DATABASE} of a node that was running or killed, and its latest writes are in "
+            f"{DATABASE}-wal, which is missing or empty. Copy both files into one directory, and pass the path "
+            f"of {DATABASE}. If the log is lost, add --without-log"
         )
-    if paths.exists(files.wal_path(database).with_name(files.LOCK)) and label == str(database):
+    if paths.exists(wal_path(database).with_name(LOCK)) and label == str(database):
         return ""  # still in its data directory, where SQLite has removed the log
     # Up to 0.8.0, a node recorded its start only in the log, and a restored database looked like a copy.
     return (
-        f"{label} is a node's {files.DATABASE} without a log. If its directory has a {files.DATABASE}-wal, the latest "
+        f"{label} is a node's {DATABASE} without a log. If its directory has a {DATABASE}-wal, the latest "
         "writes are missing; start again with both files"
     )
 
@@ -93,7 +97,7 @@ def describe_held_writes(database: Path, label: str, prefix: str = "") -> str:
     One database cannot tell whether a quorum chose them. If none did, restoring them could contradict a later write.
     """
     try:
-        with contextlib.closing(files.connect_to_read(database)) as connection:
+        with contextlib.closing(connect_to_read(database)) as connection:
             connection.execute("BEGIN")  # the node may be running
             records = read_promise(connection, schema.read_head(connection)).held.records
     except (sqlite3.Error, ValueError) as error:  # the data is still worth restoring
@@ -140,7 +144,7 @@ def open_backup(backup: Path | IO[bytes], inspect: Callable[[Path, Head], None])
 def copy_with_log(source: Path, target: Path) -> None:
     """Copy a database with its write-ahead log, because a backup may be a copy of a killed node's files."""
     with (
-        contextlib.closing(files.connect_to_read(source)) as original,
+        contextlib.closing(connect_to_read(source)) as original,
         contextlib.closing(sqlite3.connect(target, isolation_level=None)) as copy,
     ):
         original.backup(copy)

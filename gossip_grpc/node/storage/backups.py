@@ -16,7 +16,12 @@ from gossip_grpc.core.model.changes import DiskChanges, OriginState, StoredRecor
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind, Origin
 from gossip_grpc.errors import ConfigError, LocalError, Reason
-from gossip_grpc.node.storage import files, schema
+from gossip_grpc.node.storage import (
+    files,
+    migrations,
+    row_codec,
+    schema,
+)
 from gossip_grpc.node.storage.backup_files import (
     check_backup,
     check_log,
@@ -25,11 +30,22 @@ from gossip_grpc.node.storage.backup_files import (
     open_backup,
     unpack_stream,
 )
+from gossip_grpc.node.storage.connections import connect_to_read, set_journal_mode, wal_path
+from gossip_grpc.node.storage.data_directory import DATABASE, check_nothing_is_missing
+from gossip_grpc.node.storage.database_checks import check_database, check_with_log
+from gossip_grpc.node.storage.disk_errors import (
+    UnusableDatabaseError,
+    describe_error,
+    describe_path_error,
+    unreadable_error,
+)
 from gossip_grpc.node.storage.live_rows import copy_rows, without_superseded_value
 from gossip_grpc.node.storage.log_marker import COPIED_SCHEMA_VERSION, remove_log_marker
+from gossip_grpc.node.storage.origin_table import OriginTable
 from gossip_grpc.node.storage.record_rows import insert_records
 from gossip_grpc.node.storage.restore_marker import claim_directory
-from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
+from gossip_grpc.node.storage.row_codec import ClockOffsets
+from gossip_grpc.node.storage.schema import Head
 
 _TMPDIR_ADVICE = (
     "; without room in a data directory, the node writes the copy to a temporary file: set the node's TMPDIR to a "
@@ -79,12 +95,12 @@ def copy_database(source: Path) -> Path:
 def _verify_copy(copy: Path) -> None:
     """Fail if the database has been damaged since the node's start, which is the only time that the node reads it."""
     try:
-        files.check_database(copy, "FILE")
+        check_database(copy, "FILE")
     except ConfigError as error:
-        problem = error.problem if isinstance(error, files.UnusableDatabaseError) else str(error)
+        problem = error.problem if isinstance(error, UnusableDatabaseError) else str(error)
         raise LocalError(
             f"{problem.replace(f'FILE: {copy}', 'the copy of the database')}, so there is no backup. Use another node, "
-            f"and replace the disk of this one. If it is the only node, move its {files.DATABASE} away while it runs, "
+            f"and replace the disk of this one. If it is the only node, move its {DATABASE} away while it runs, "
             "so that it makes the backup from its memory",
             reason=Reason.DISK_FAILED,
         ) from error
@@ -119,7 +135,7 @@ def _choose_copy_directory(database: Path) -> Path | None:
     The temporary directory comes second because it may be in memory, or missing in a container.
     """
     try:
-        size = sum(path.stat().st_size for path in (database, files.wal_path(database)) if paths.exists(path))
+        size = sum(path.stat().st_size for path in (database, wal_path(database)) if paths.exists(path))
         free = shutil.disk_usage(database.parent).free
     except OSError:  # the copy fails too, and reports the cause
         return database.parent
@@ -142,7 +158,7 @@ def _temporary_file(directory: Path | None) -> Iterator[Path]:
             path.unlink()
             raise
     except (OSError, sqlite3.Error) as error:
-        problem = f"the copy cannot be made: {files.describe_error(error)}{'' if directory else _TMPDIR_ADVICE}"
+        problem = f"the copy cannot be made: {describe_error(error)}{'' if directory else _TMPDIR_ADVICE}"
         raise LocalError(problem, reason=Reason.DISK_FAILED) from error
 
 
@@ -155,10 +171,10 @@ def check_directory(directory: Path, cluster: str, node_id: str, warn: Callable[
         ConfigError: the node would reject the database.
     """
     if os.access(directory, os.X_OK):
-        files.check_nothing_is_missing(directory)
-    database = directory / files.DATABASE
+        check_nothing_is_missing(directory)
+    database = directory / DATABASE
     if os.access(database, os.R_OK):
-        files.check_with_log(database, "data_dir", cluster=cluster, node_id=node_id)
+        check_with_log(database, "data_dir", cluster=cluster, node_id=node_id)
     elif os.access(database, os.F_OK) or (os.access(directory, os.F_OK) and not os.access(directory, os.X_OK)):
         warn(f"data_dir: {directory} was not checked, because this user cannot read it; run this as the node's user")
 
@@ -197,7 +213,7 @@ def restore(
             open_backup(backup, require_log) as source,
             claim_directory(directory),
             on_termination(partial(files.delete_temporaries, directory)),
-            files.new_file(directory / files.DATABASE) as new,
+            files.new_file(directory / DATABASE) as new,
         ):
             if isinstance(source, Path):
                 copy_with_log(source, new)
@@ -209,12 +225,12 @@ def restore(
             give_to_directory_owner(new)  # systemd corrects the owner of a file only if that of its directory is wrong
             return head
     except (OSError, sqlite3.Error) as error:
-        raise ConfigError(f"data_dir: {files.describe_path_error(directory, error)}") from error
+        raise ConfigError(f"data_dir: {describe_path_error(directory, error)}") from error
 
 
 def _assign_owner(database: Path, node_id: str | None, cluster: str | None) -> Head:
     with contextlib.closing(sqlite3.connect(database, isolation_level=None)) as connection:
-        files.set_journal_mode(connection, "delete")
+        set_journal_mode(connection, "delete")
         connection.execute("BEGIN IMMEDIATE")
         original = schema.read_head(connection)
         head = original._replace(
@@ -236,17 +252,17 @@ def _assign_owner(database: Path, node_id: str | None, cluster: str | None) -> H
 def _open_snapshot(path: Path) -> Iterator[sqlite3.Connection]:
     """Open a consistent read-only view of a validated database, migrated in memory if its format is older."""
     try:
-        with contextlib.closing(files.connect_to_read(path)) as connection:
+        with contextlib.closing(connect_to_read(path)) as connection:
             if schema.version_of(connection) == schema.DISK_FORMAT:
                 connection.execute("BEGIN")
                 yield connection
                 return
             with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as copy:
                 connection.backup(copy)
-                schema.migrate(copy)
+                migrations.migrate(copy)
                 yield copy
     except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
-        raise files.unreadable_error("DATA-DIR", path, error) from error
+        raise unreadable_error("DATA-DIR", path, error) from error
 
 
 def database_of(path: Path) -> Path:
@@ -255,7 +271,7 @@ def database_of(path: Path) -> Path:
     Raises:
         ConfigError: the database does not exist.
     """
-    database = path / files.DATABASE if paths.is_dir(path) else path
+    database = path / DATABASE if paths.is_dir(path) else path
     if not paths.exists(database):
         raise ConfigError(f"DATA-DIR: there is no gossip-grpc database at {database}")
     return database
@@ -268,11 +284,11 @@ def inspect(path: Path) -> DatabaseSummary:
         ConfigError: there is no database, or it cannot be read.
     """
     database = database_of(path)
-    if database.name == files.DATABASE or paths.exists(files.wal_path(database)):
-        files.check_with_log(database, "DATA-DIR")
+    if database.name == DATABASE or paths.exists(wal_path(database)):
+        check_with_log(database, "DATA-DIR")
     else:
         check_backup(database, "DATA-DIR")
-    with contextlib.closing(files.connect_to_read(database)) as connection:
+    with contextlib.closing(connect_to_read(database)) as connection:
         version = schema.version_of(connection)
     with _open_snapshot(database) as connection:
         counts = dict.fromkeys(Kind, 0)
@@ -287,7 +303,7 @@ def inspect(path: Path) -> DatabaseSummary:
                 tombstones += number
             else:
                 counts[Kind(kind)] += number
-        log = files.wal_path(database)
+        log = wal_path(database)
         return DatabaseSummary(
             path=database,
             format=version,
@@ -312,6 +328,6 @@ def read_stored_records(path: Path, prefix: str = "", *, members: bool = False) 
     with _open_snapshot(database_of(path)) as connection:
         where = "WHERE kind = 5" if members else "WHERE substr(key, 1, length(?)) = ?"
         values = () if members else (prefix, prefix)
-        yield from schema.read_records(
+        yield from row_codec.read_records(
             connection, OriginTable(connection), ClockOffsets(), f"{where} ORDER BY kind, key, origin, sequence", values
         )

@@ -12,7 +12,7 @@ import os
 import sqlite3
 from contextlib import suppress
 
-from gossip_grpc.node.storage.files import Directory
+from gossip_grpc.node.storage.data_directory import Directory
 from gossip_grpc.node.storage.log_marker import remove_log_marker, write_log_marker, write_log_start
 
 CHECKPOINT_BYTES = 4 << 20

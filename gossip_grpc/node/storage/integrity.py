@@ -16,7 +16,7 @@ import sqlite3
 from collections.abc import Iterator, Sequence
 from contextlib import closing
 
-from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage import origin_table, schema
 from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
 from gossip_grpc.node.storage.lineages import add_lineage_column, verify_lineages
 from gossip_grpc.node.storage.received_events import RECEIVED_EVENTS_ROW
@@ -39,7 +39,7 @@ def verify_metadata(connection: sqlite3.Connection) -> None:
             raise ValueError(f"meta.{name} does not match")
     if meta.pop(_HEAD_CHECKSUM, None) != checksum_of(*sorted(meta.items())):
         raise ValueError("the checksum of the table meta does not match")
-    for *row, checksum in connection.execute(f"SELECT {schema.ORIGIN_COLUMNS}, checksum FROM origins"):  # noqa: S608  a constant
+    for *row, checksum in connection.execute(f"SELECT {origin_table.ORIGIN_COLUMNS}, checksum FROM origins"):  # noqa: S608  a constant
         if checksum != checksum_of(*row):
             raise ValueError("the checksum of an origin does not match")
 
@@ -98,7 +98,7 @@ def update_checksums(connection: sqlite3.Connection, batch: Sequence[Row]) -> No
 
 
 def _seal_metadata(connection: sqlite3.Connection) -> None:
-    origins = connection.execute(f"SELECT {schema.ORIGIN_COLUMNS} FROM origins").fetchall()  # noqa: S608  a constant
+    origins = connection.execute(f"SELECT {origin_table.ORIGIN_COLUMNS} FROM origins").fetchall()  # noqa: S608  a constant
     connection.executemany(
         "UPDATE origins SET checksum = ? WHERE id = ?", [(checksum_of(*row), row[0]) for row in origins]
     )

@@ -23,7 +23,7 @@ from typing import Any, NamedTuple
 from zlib import crc32
 
 from gossip_grpc.common import paths
-from gossip_grpc.node.storage.files import check_sqlite_version
+from gossip_grpc.node.storage.connections import check_sqlite_version
 from gossip_grpc.process.runtime.logs import get_logger
 
 JOURNAL_FILE = "history.db"

@@ -1,4 +1,4 @@
-"""Reads and writes many rows of the table `records` at once. schema.py defines what a row contains.
+"""Reads and writes many rows of the table `records` at once. row_codec.py defines what a row contains.
 
 Python spends more time on binding or fetching a value than SQLite on storing it, even if the value is NULL. The writer
 thread also waits for the GIL after each statement. So a statement carries many rows, and only the columns in use.
@@ -13,10 +13,12 @@ from typing import Any
 
 from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
 from gossip_grpc.core.model.records import PLAIN_TYPES, Kind, Lease, Origin, Record
-from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage import row_codec, schema
 from gossip_grpc.node.storage.checksums import record_checksums, verify_checksums
 from gossip_grpc.node.storage.lineages import decode_lineage, encode_lineage
-from gossip_grpc.node.storage.schema import ClockOffsets, OriginTable, Row
+from gossip_grpc.node.storage.origin_table import OriginTable
+from gossip_grpc.node.storage.row_codec import ClockOffsets
+from gossip_grpc.node.storage.schema import Row
 
 MAX_PARAMETERS = 4_096
 """The most values in one statement, apart from those that all of its rows share."""
@@ -81,7 +83,7 @@ def read_all(
     while batch := rows.fetchmany(READ_BATCH_SIZE):
         verify_batch(batch)
         stored += [
-            schema.decode_row(
+            row_codec.decode_row(
                 row[:-2], offsets, origins.origin_of, None if row[-2] is None else decode_lineage(row[-2])
             )
             for row in batch
@@ -122,7 +124,7 @@ def verify_batch(rows: Sequence[Row]) -> None:
 def _decode_expiring_values(
     origin: Origin, batches: Iterable[list[Row]], offsets: ClockOffsets
 ) -> Iterator[StoredRecord]:
-    """Like `schema.decode_row`, for batches of `_EXPIRING_COLUMNS`."""
+    """Like `row_codec.decode_row`, for batches of `_EXPIRING_COLUMNS`."""
     register, in_slot, running = Kind.REGISTER, Area.SLOT, offsets.running
     lifetimes: dict[int, int] = {}  # most keys share a few, and each integer takes 32 bytes
     for columns in batches:
@@ -135,7 +137,7 @@ def _decode_expiring_values(
 def insert_records(
     connection: sqlite3.Connection, origins: OriginTable, stored: Iterable[StoredRecord], offsets: ClockOffsets
 ) -> None:
-    """Insert or replace the rows that `schema.encode_row` gives. The records must have distinct dots."""
+    """Insert or replace the rows that `row_codec.encode_row` gives. The records must have distinct dots."""
     remaining, in_slot = iter(stored), Area.SLOT
     while batch := list(islice(remaining, BATCH_SIZE)):
         values: dict[Origin, list[Record]] = defaultdict(list)
@@ -145,12 +147,12 @@ def insert_records(
         for entry in batch:
             record = entry.record
             if record.lineage is not None:
-                derived.append(schema.encode_row(entry, offsets, origins.ensure_id))
+                derived.append(row_codec.encode_row(entry, offsets, origins.ensure_id))
                 lineages.append(encode_lineage(record.lineage))
             elif type(record.content) in PLAIN_TYPES and entry.area is in_slot:
                 values[record.origin].append(record)
             else:
-                rows[record.kind].append(schema.encode_row(entry, offsets, origins.ensure_id))
+                rows[record.kind].append(row_codec.encode_row(entry, offsets, origins.ensure_id))
         for records in values.values():
             insert_run(connection, origins, KeyRun(records), offsets)
         for similar in rows.values():

@@ -13,13 +13,13 @@ from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.files import sync_path
 from gossip_grpc.common.platforms.locks import open_lock_file, try_lock
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import files
+from gossip_grpc.node.storage import data_directory, files
 
 
 @contextlib.contextmanager
 def claim_directory(directory: Path) -> Iterator[None]:
     """Hold the marker of a directory. An error leaves the directory as it was; an interrupt leaves the marker."""
-    marker = directory / files.RESTORE_MARKER
+    marker = directory / data_directory.RESTORE_MARKER
     _check_no_database(directory)
     created = [each for each in (marker, directory, *directory.parents) if not paths.exists(each)]
     files.create_directory(directory)
@@ -44,7 +44,7 @@ def claim_directory(directory: Path) -> Iterator[None]:
 
 
 def _check_no_database(directory: Path) -> None:
-    for name in (files.DATABASE, f"{files.DATABASE}-wal"):
+    for name in (data_directory.DATABASE, f"{data_directory.DATABASE}-wal"):
         if paths.exists(directory / name, follow_symlinks=False):
             raise ConfigError(
                 f"data_dir: {directory} is not empty, and was left unchanged: it already holds a database ({name}). "

@@ -1,51 +1,24 @@
-"""The database schema, its migrations, and the mapping of records and coverage to rows.
+"""The database schema, and the table `meta`, which says whose database it is.
 
 Columns use native types, so that the `sqlite3` shell can read them. A record's primary key is its dot, so an overwrite
 deletes one row and inserts another. Generations, sequences and sums go up to 2^64 - 1, but SQLite's integers only to
 2^63 - 1. Larger values are stored as the negative number with the same 64 bits.
 """
 
-import json
 import sqlite3
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Sequence
 from typing import Any, NamedTuple
 
-from gossip_grpc.core.model.changes import Area, OriginState, StoredRecord
 from gossip_grpc.core.model.records import (
-    Accusation,
-    Addition,
-    CounterKey,
-    Deletion,
     Kind,
-    Lease,
-    Lineage,
-    Member,
-    Origin,
-    Receipt,
-    UnreachableReason,
-    Window,
-    WindowSums,
-    make_actor,
-    make_record,
-    split_actor,
 )
 from gossip_grpc.node.storage.checksums import checksum_of
-from gossip_grpc.node.storage.lineages import decode_lineage, has_lineage_column
 
 APPLICATION_ID = 0x676F7370
 """The `application_id` of our databases: "gosp" in ASCII."""
 
 DISK_FORMAT = 4
 """The version of the schema."""
-
-_COLUMNS_OF_4 = (
-    "aging_since REAL",
-    "timer_end REAL",
-    "lifetime INTEGER",
-    "epoch INTEGER",
-    "window_length INTEGER",
-    "window_number INTEGER",
-)
 
 _TABLES = """
 CREATE TABLE meta (
@@ -99,45 +72,21 @@ CREATE TABLE records (
 IN_SLOT, SUPERSEDED_WRITE, SUPERSEDED_DELETION = 1, 2, 3
 """The values of the column `area`."""
 
-_COLUMNS = (
+COLUMNS = (
     "origin, sequence, kind, area, clock, since, key, value, about, first, second, expires_at, ephemeral, facts, "
     "aging_since, timer_end, lifetime, epoch, window_length, window_number"
 )
-RECORD_COLUMNS = _COLUMNS.split(", ")
+RECORD_COLUMNS = COLUMNS.split(", ")
 DELETE_RECORD = "DELETE FROM records WHERE origin = ? AND sequence = ?"
-SELECT_RECORDS = f"SELECT {_COLUMNS} FROM records"  # noqa: S608  a constant
-SELECT_WHOLE_RECORDS = f"SELECT {_COLUMNS}, lineage, checksum FROM records"  # noqa: S608  a constant
-SELECT_CHECKED_RECORDS = f"SELECT {_COLUMNS}, checksum FROM records"  # noqa: S608  a constant
-ORIGIN_COLUMNS = "id, node_id, generation, sequence, above, floor, context, lost"
-_WRITE_ORIGIN = (
-    f"INSERT INTO origins ({ORIGIN_COLUMNS}, checksum) VALUES (?, ?, ?, ?, ?, ?, ?, ?, ?) ON CONFLICT (id) DO UPDATE "  # noqa: S608  a constant
-    "SET (sequence, above, floor, context, lost, checksum) = "
-    "(excluded.sequence, excluded.above, excluded.floor, excluded.context, excluded.lost, excluded.checksum)"
-)
+SELECT_RECORDS = f"SELECT {COLUMNS} FROM records"  # noqa: S608  a constant
+SELECT_WHOLE_RECORDS = f"SELECT {COLUMNS}, lineage, checksum FROM records"  # noqa: S608  a constant
+SELECT_CHECKED_RECORDS = f"SELECT {COLUMNS}, checksum FROM records"  # noqa: S608  a constant
+
 CHECKSUM_SUFFIX = "_checksum"
-_SHARES = (Kind.COUNTER_SHARE, Kind.COUNTER_RESET)
-_REGISTER, _RECEIPT, _SLOT = Kind.REGISTER, Kind.COUNTER_RECEIPT, Area.SLOT  # an enum lookup is slow
-_KINDS = {int(kind): kind for kind in Kind}  # ten times as fast as `Kind(number)`
+
 _SIGN_BIT = 2**63
 
 Row = tuple[Any, ...]
-
-
-class ClockOffsets(NamedTuple):
-    """The offsets that convert the node's monotonic time to the two clocks of a database.
-
-    Attributes:
-        wall: the offset to Unix time.
-        running: the offset to *running time*, the total seconds for which nodes have run on this database. Timers and
-            retention periods use it, so that neither downtime nor a wrong wall clock can shorten them.
-    """
-
-    wall: float = 0.0
-    running: float = 0.0
-
-
-_STANDALONE, _RETIRED = 1, 2
-"""The flags of a member, in the column `first`."""
 
 
 class Head(NamedTuple):
@@ -192,107 +141,6 @@ def version_of(connection: sqlite3.Connection) -> int:
         columns = {column[1] for column in connection.execute("PRAGMA table_info(records)")}
         return 4 if "timer_end" in columns else 3
     return int(version)
-
-
-def migrate(connection: sqlite3.Connection) -> int:
-    """Migrate a database to the current format. Returns its previous format.
-
-    The migration is one transaction, so a crash leaves either the old format or the current one.
-    """
-    version = version_of(connection)
-    if version == DISK_FORMAT:
-        return version
-    connection.execute("BEGIN IMMEDIATE")
-    try:
-        for step in range(version, DISK_FORMAT):
-            MIGRATIONS[step](connection)
-        connection.execute(f"PRAGMA user_version = {DISK_FORMAT}")
-        connection.execute("COMMIT")
-    except BaseException:
-        connection.execute("ROLLBACK")
-        raise
-    return version
-
-
-def _migrate_from_1(_: sqlite3.Connection) -> None:
-    """Format 2 added receipts and voids, without changing the tables."""
-
-
-def _migrate_from_2(connection: sqlite3.Connection) -> None:
-    """Format 3 tracks each generation separately, and its voids name both additions."""
-    origins = {
-        number: Origin(node_id, unpack(generation))
-        for number, node_id, generation in connection.execute("SELECT id, node_id, generation FROM origins")
-    }
-    _unfold_generations(connection, origins)
-    _convert_voids(connection, origins)
-
-
-def _unfold_generations(connection: sqlite3.Connection, origins: Mapping[int, Origin]) -> None:
-    """Give each ended generation its own coverage entry.
-
-    Format 2 stored one generation per node in the table `folded`. All writes of the generations up to that one were
-    covered and settled.
-    """
-    folded = {node_id: unpack(last) for node_id, last in connection.execute("SELECT node_id, generation FROM folded")}
-    ended = [number for number, origin in origins.items() if origin.generation <= folded.get(origin.node_id, -1)]
-    everything = pack(2**64 - 1)
-    connection.execute("ALTER TABLE origins ADD COLUMN lost TEXT NOT NULL DEFAULT '[]'")
-    connection.executemany(
-        "UPDATE origins SET sequence = ?, above = '[]', context = ? WHERE id = ?",
-        [(everything, everything, number) for number in ended],
-    )
-    connection.execute("DROP TABLE folded")
-    head = read_head(connection)
-    if head.generation <= folded.get(head.node_id, -1):
-        write_head(connection, head._replace(restored=True))  # this generation has no sequences left
-
-
-def _convert_voids(connection: sqlite3.Connection, origins: Mapping[int, Origin]) -> None:
-    """Convert each void to name its cancelled addition twice (see pn_counter.py). Format 2 used the share columns.
-
-    The receipt of a cancelled addition is deleted if the receipt of the addition that counts exists. With both
-    receipts, the node would write another void.
-    """
-    voids = {}
-    for writer_id, sequence, *addition, amount in connection.execute(
-        "SELECT origin, sequence, about, first, second, key, facts FROM records WHERE kind = 9 AND about IS NOT NULL"
-    ):
-        voids[tuple(addition)] = (writer_id, sequence, amount)
-    receipts: dict[Row, dict[bool, list[Row]]] = {}
-    for sequence, request_id, amount, *addition in connection.execute(
-        "SELECT sequence, value, facts, origin, first, second, key FROM records WHERE kind = 8"
-    ):
-        by_voided = receipts.setdefault((addition[-1], request_id, amount), {True: [], False: []})
-        by_voided[tuple(addition) in voids].append((addition[0], sequence))
-    connection.executemany(
-        DELETE_RECORD, [dot for by_voided in receipts.values() if by_voided[False] for dot in by_voided[True]]
-    )
-    connection.executemany(
-        "UPDATE records SET about = NULL, first = NULL, second = NULL, facts = ? WHERE origin = ? AND sequence = ?",
-        [
-            (
-                json.dumps([int(amount), *2 * [[*origins[about], unpack(added), unpack(subtracted)]]]),
-                writer_id,
-                sequence,
-            )
-            for (about, added, subtracted, _), (writer_id, sequence, amount) in voids.items()
-        ],
-    )
-
-
-def _migrate_from_3(connection: sqlite3.Connection) -> None:
-    """Format 4 has columns for expiry timers, windows and deleted counters."""
-    for column in _COLUMNS_OF_4:
-        connection.execute(f"ALTER TABLE records ADD COLUMN {column}")
-
-
-MIGRATIONS: Mapping[int, Callable[[sqlite3.Connection], None]] = {
-    1: _migrate_from_1,
-    2: _migrate_from_2,
-    3: _migrate_from_3,
-}
-"""Format -> the function that migrates it to the next format, within a transaction."""
 
 
 def write_head(connection: sqlite3.Connection, head: Head) -> None:
@@ -362,227 +210,3 @@ def unpack(number: int | bytes) -> int:
     if isinstance(number, bytes):
         return int.from_bytes(number)
     return number if number >= 0 else number + 2 * _SIGN_BIT
-
-
-class OriginTable:
-    """The table `origins`: the row ID and the state of each origin."""
-
-    def __init__(self, connection: sqlite3.Connection) -> None:
-        self._connection = connection
-        self._ids: dict[Origin, int] = {}
-        self._by_id: dict[int, Origin] = {}
-        self._last = 0
-        self._new: list[Origin] = []  # inserted since the last commit
-        self._deleted: list[int] = []  # likewise
-        # The index has these columns too, but no checksums.
-        for row_id, node_id, generation in connection.execute(
-            "SELECT id, node_id, generation FROM origins NOT INDEXED"
-        ):
-            origin = Origin(node_id, unpack(generation))
-            self._ids[origin] = row_id
-            self._by_id[row_id] = origin
-            self._last = max(self._last, row_id)
-
-    def ensure_id(self, origin: Origin) -> int:
-        """Return an origin's row ID, inserting a row if the origin is new."""
-        row_id = self._ids.get(origin)
-        if row_id is None:
-            row_id = self._last = self._last + 1
-            self._write_row(row_id, origin, OriginState(0))
-            self._ids[origin] = row_id
-            self._by_id[row_id] = origin
-            self._new.append(origin)
-        return row_id
-
-    def end_transaction(self, *, committed: bool) -> None:
-        """Handle the end of a transaction. After a rollback, forget the row IDs assigned in it."""
-        if not committed:
-            for origin in self._new:
-                del self._by_id[self._ids.pop(origin)]
-        for row_id in self._deleted if committed else ():
-            del self._ids[self._by_id.pop(row_id)]
-        self._new, self._deleted = [], []
-
-    def find_id(self, origin: Origin) -> int | None:
-        """Return an origin's row ID, or None if it has no row."""
-        return self._ids.get(origin)
-
-    def origin_of(self, row_id: int) -> Origin:
-        """Return the origin with this row ID. Raises KeyError if there is none."""
-        return self._by_id[row_id]
-
-    def write(self, origin: Origin, state: OriginState) -> None:
-        self._write_row(self.ensure_id(origin), origin, state)
-
-    def _write_row(self, row_id: int, origin: Origin, state: OriginState) -> None:
-        sequence, above, floor, context, lost = state
-        identity = row_id, origin.node_id, pack(origin.generation)
-        row = *identity, pack(sequence), _encode_ranges(above), pack(floor), pack(context), _encode_ranges(lost)
-        self._connection.execute(_WRITE_ORIGIN, (*row, checksum_of(*row)))
-
-    def read(self) -> dict[Origin, OriginState]:
-        found = {}
-        for number, sequence, above, floor, context, lost in self._connection.execute(
-            "SELECT id, sequence, above, floor, context, lost FROM origins ORDER BY id"
-        ):
-            state = OriginState(
-                unpack(sequence), _decode_ranges(above), unpack(floor), unpack(context), _decode_ranges(lost)
-            )
-            if state != OriginState(0):
-                found[self._by_id[number]] = state
-        return found
-
-    def delete_unused(self) -> None:
-        """Delete the origins that have no state and that no record refers to. Call this last in a transaction."""
-        unused = self._connection.execute(
-            "SELECT id FROM origins WHERE sequence = 0 AND above = '[]' AND floor = 0 AND context = 0 AND id NOT IN "
-            "(SELECT origin FROM records UNION SELECT about FROM records WHERE about IS NOT NULL)"
-        ).fetchall()
-        self._connection.executemany("DELETE FROM origins WHERE id = ?", unused)
-        self._deleted += [row_id for (row_id,) in unused]
-
-
-def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[[Origin], int]) -> Row:
-    """Convert a record to a row. `origin_id` returns the row ID of an origin."""
-    record, area, since, timer_end = stored
-    kind: Kind = record.kind
-    slot: Any = record.slot
-    content = record.content
-    key: CounterKey
-    value: object = None
-    about = first = second = expires_at = ephemeral = facts = lifetime = None
-    epoch = 0
-    if (lease := record.lease) is not None:
-        value, expires_at, ephemeral, lifetime = lease
-    if kind is _REGISTER:
-        key, value = slot, content if lease is None else value
-    elif kind in _SHARES:
-        origin, epoch = split_actor(slot[1])
-        key, about = slot[0], origin_id(origin)
-        first, second = pack(content[0]), pack(content[1])
-        facts = "deletes" if type(content) is Deletion else None
-        lifetime = content.keep if type(content) is WindowSums else None
-    elif kind is _RECEIPT:
-        key, value = slot[0], slot[1]
-        first, second = pack(content.mark[0]), pack(content.mark[1])
-        facts, epoch = str(content.amount), content.epoch
-    elif kind is Kind.SET_ELEMENT:
-        key, value, about = slot[0], slot[1], origin_id(slot[2])
-        first, second = pack(content[0]), int(content[1])
-    elif kind is Kind.COUNTER_VOID:
-        key, amount, *additions = slot
-        facts = json.dumps([amount, *([*actor[:2], *mark, *actor[2:]] for actor, mark in additions)])
-    elif kind is Kind.MEMBER:
-        fields = content._asdict()
-        bridges = fields.pop("bridges")  # not in `facts`: older versions fail on unknown keys there
-        first = _STANDALONE * fields.pop("is_standalone") | _RETIRED * fields.pop("is_retired") or None  # nor these
-        prefixes, epoch = fields.pop("conditional_prefixes"), fields.pop("first_incarnation")
-        second = json.dumps(prefixes).encode() if prefixes else None
-        key, value, facts = slot, json.dumps(bridges) if bridges else None, json.dumps(fields)
-    else:
-        fields = content._asdict()
-        first = int(fields.pop("silence")) or None  # not in `facts`: older versions fail on unknown keys there
-        (key, value), facts = slot, json.dumps(fields)
-    key, window_length, window_number = (key, None, None) if isinstance(key, str) else key
-    return (
-        origin_id(record.origin),
-        pack(record.sequence),
-        int(kind),
-        IN_SLOT if area is _SLOT else SUPERSEDED_DELETION if record.deletes else SUPERSEDED_WRITE,
-        pack(record.clock),
-        None if since is None else since + offsets.wall,
-        key,
-        value,
-        about,
-        first,
-        second,
-        expires_at,
-        ephemeral,
-        facts,
-        None if since is None else since + offsets.running,
-        None if timer_end is None else timer_end + offsets.running,
-        lifetime,
-        pack(epoch) or None,
-        window_length,
-        window_number,
-    )
-
-
-def decode_row(
-    columns: Row, offsets: ClockOffsets, origin: Callable[[int], Origin], lineage: Lineage | None = None
-) -> StoredRecord:
-    """Convert a row to a record; the inverse of `encode_row`.
-
-    Raises:
-        ValueError, KeyError, TypeError: the row is not a valid record of this version.
-    """
-    writer_id, sequence, kind_number, area, clock, since, key, value, about, first, second, expires_at, ephemeral = (
-        columns[:13]
-    )
-    facts, aging_since, timer_end, lifetime, epoch, window_length, window_number = columns[13:]
-    kind = _KINDS.get(kind_number) or Kind(kind_number)
-    if window_length is not None:
-        key = Window(key, window_length, window_number)
-    slot: Any = key
-    content: Any
-    if kind is Kind.REGISTER:
-        content = value if expires_at is None else Lease(value, expires_at, bool(ephemeral), lifetime or 0)
-    elif kind in _SHARES:
-        slot = (key, make_actor(origin(about), unpack(epoch or 0)))
-        sums = (unpack(first), unpack(second))
-        content = Deletion(*sums) if facts else sums if window_length is None else WindowSums(*sums, lifetime)
-    elif kind is Kind.SET_ELEMENT:
-        slot = (key, value, origin(about))
-        lease = () if expires_at is None else (Lease("", expires_at, bool(ephemeral), lifetime),)
-        content = (unpack(first), bool(second), *lease)
-    elif kind is Kind.COUNTER_RECEIPT:
-        slot = (key, value, origin(writer_id))
-        content = Receipt(int(facts), (unpack(first), unpack(second)), unpack(epoch or 0))
-    elif kind is Kind.COUNTER_VOID:
-        amount, *additions = json.loads(facts)
-        slot = (key, amount, *(_addition_of(*one) for one in additions))
-        content = None
-    elif kind is Kind.MEMBER:
-        content = Member(
-            **json.loads(facts),
-            bridges=tuple(json.loads(value or "[]")),
-            is_standalone=bool((first or 0) & _STANDALONE),
-            is_retired=bool((first or 0) & _RETIRED),
-            conditional_prefixes=tuple(json.loads(second or "[]")),
-            first_incarnation=unpack(epoch or 0),
-        )
-    else:
-        slot = (key, value)
-        content = Accusation(**json.loads(facts), silence=UnreachableReason(first or 0))
-    if aging_since is not None:
-        since = aging_since - offsets.running
-    elif since is not None:  # written in format 3
-        since -= offsets.wall
-    record = make_record(kind, slot, origin(writer_id), unpack(sequence), unpack(clock), content, lineage)
-    stored_area = Area.SLOT if area == IN_SLOT else Area.SUPERSEDED
-    return StoredRecord(record, stored_area, since, None if timer_end is None else timer_end - offsets.running)
-
-
-def _addition_of(node_id: str, generation: int, added: int, subtracted: int, epoch: int = 0) -> Addition:
-    return Addition(make_actor(Origin(node_id, generation), epoch), (added, subtracted))
-
-
-def read_records(
-    connection: sqlite3.Connection,
-    origins: OriginTable,
-    offsets: ClockOffsets,
-    where: str = "",
-    values: Iterable[Any] = (),
-) -> Iterator[StoredRecord]:
-    """Yield the stored records, by default in order of origin and sequence."""
-    column = "lineage" if has_lineage_column(connection) else "NULL"
-    for row in connection.execute(f"SELECT {_COLUMNS}, {column} FROM records {where}", tuple(values)):  # noqa: S608  constants
-        yield decode_row(row[:-1], offsets, origins.origin_of, None if row[-1] is None else decode_lineage(row[-1]))
-
-
-def _encode_ranges(ranges: Sequence[tuple[int, int]]) -> str:
-    return json.dumps(ranges, check_circular=False, separators=(",", ":"))  # a joining node may have a million
-
-
-def _decode_ranges(text: str) -> tuple[tuple[int, int], ...]:
-    return tuple((first, last) for first, last in json.loads(text))

@@ -13,8 +13,9 @@ from gossip_grpc.core.crdt.counter.share_batches import expand_batches, has_plai
 from gossip_grpc.core.model.changes import Area, ShareChanges, StoredRecord
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.node.storage import schema
+from gossip_grpc.node.storage.origin_table import OriginTable
 from gossip_grpc.node.storage.record_rows import delete_records, insert_columns, insert_records
-from gossip_grpc.node.storage.schema import ClockOffsets, OriginTable
+from gossip_grpc.node.storage.row_codec import ClockOffsets
 
 MAX_PROMPT_DELETES = 16
 """This many replaced rows are deleted without delay."""

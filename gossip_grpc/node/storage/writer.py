@@ -39,15 +39,17 @@ from gossip_grpc.core.model.version_vector import Ranges
 from gossip_grpc.core.model.voters import Voters
 from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.errors import LimitError, LocalError, NotNowError, Reason
-from gossip_grpc.node.storage import backups, files, record_rows, schema
+from gossip_grpc.node.storage import backups, connections, disk_errors, record_rows, schema
 from gossip_grpc.node.storage.checkpoints import Checkpoints
 from gossip_grpc.node.storage.confirmations import read_confirmations, write_confirmations
-from gossip_grpc.node.storage.files import Directory
+from gossip_grpc.node.storage.data_directory import Directory
 from gossip_grpc.node.storage.group_commit import GroupCommit
 from gossip_grpc.node.storage.log_marker import mark_in_use, remove_log_marker, write_log_marker
+from gossip_grpc.node.storage.origin_table import OriginTable
 from gossip_grpc.node.storage.promises import add_promise, read_promise, write_held_records
 from gossip_grpc.node.storage.received_events import read_received_events, write_received_events
-from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
+from gossip_grpc.node.storage.row_codec import ClockOffsets
+from gossip_grpc.node.storage.schema import Head
 from gossip_grpc.node.storage.share_rows import ShareRows, count_rows
 from gossip_grpc.node.storage.voters import read_voters, write_voters
 from gossip_grpc.process.runtime.logs import get_logger
@@ -273,7 +275,7 @@ class Storage:
         Raises:
             ConfigError: the directory or its contents cannot be used. Nothing was changed.
         """
-        files.check_sqlite_version()
+        connections.check_sqlite_version()
         directory = self._directory
         directory.lock()
         try:
@@ -301,7 +303,7 @@ class Storage:
             self._running_offset = head.running_milliseconds / 1000 - now
             values, stored = record_rows.read_all(connection, origins, ClockOffsets(wall_offset, self._running_offset))
         except (sqlite3.Error, ValueError, KeyError, TypeError) as error:
-            raise files.unreadable_error("data_dir", path, error) from error
+            raise disk_errors.unreadable_error("data_dir", path, error) from error
         origin = Origin(head.node_id, head.generation)
         self._reserved = head.sequence_reserve
         if head.restored:
@@ -346,7 +348,7 @@ class Storage:
             self.file_bytes = self._directory.verify_files()
         except (OSError, sqlite3.Error) as error:
             path = self._directory.database
-            raise NotNowError(f"data_dir: {path} cannot be written to: {files.describe_error(error)}") from error
+            raise NotNowError(f"data_dir: {path} cannot be written to: {disk_errors.describe_error(error)}") from error
         self._loop = loop
         # unsupervised: its loop survives every error
         self._thread = threading.Thread(target=self._writer_loop, name="storage", daemon=True)
@@ -580,7 +582,7 @@ class Storage:
                 waiter.set_exception(_not_on_disk_error(error))
 
     def _on_write_error(self, cause: Exception) -> None:
-        now, error = self._loop.time(), files.describe_error(cause)
+        now, error = self._loop.time(), disk_errors.describe_error(cause)
         bug = None if isinstance(cause, sqlite3.Error | OSError) else cause
         if not self.error or now - self._failed_at >= _LOG_REPEAT_INTERVAL:
             self._failed_at = now

@@ -1,7 +1,7 @@
 """Parses the access file, which identifies clients by token or certificate and grants them permissions.
 
 This module knows nothing about calls: the schema names the permission that each method needs, and
-`server/access/rights.py` enforces it.
+`server/access/guard.py` enforces it.
 """
 
 import hashlib

@@ -19,8 +19,10 @@ from gossip_grpc import Config, Node
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import backups, files, integrity, schema
-from gossip_grpc.node.storage.schema import ClockOffsets, Head, OriginTable
+from gossip_grpc.node.storage import backups, data_directory, integrity, migrations, row_codec, schema
+from gossip_grpc.node.storage.origin_table import OriginTable
+from gossip_grpc.node.storage.row_codec import ClockOffsets
+from gossip_grpc.node.storage.schema import Head
 from gossip_grpc.node.storage.writer import Storage
 from tests.compatibility.stored import FOLDER, read, read_own_address
 from tests.core.crdt.world import World, content
@@ -36,7 +38,7 @@ HELD: dict[tuple[str, str], dict[str, Any]] = {
 """The data that a client read, by recording and directory."""
 
 ADVICE = (
-    "Give schema.DISK_FORMAT the next number, write the migration from {0} into schema.MIGRATIONS, name the format in "
+    "Give schema.DISK_FORMAT the next number, write the migration from {0} into migrations.py, name the format in "
     "CHANGELOG.md, commit, and record a data directory: "
     ".venv/bin/python -m tests.compatibility.stored"
 )
@@ -100,7 +102,7 @@ def test_the_disk_format_has_a_new_number_if_the_tables_change(tmp_path: Path) -
         f"no data directory of format {schema.DISK_FORMAT} is recorded. {ADVICE.format(schema.DISK_FORMAT - 1)}"
     )
     for name in present:
-        path = unpack(name, "stopped", tmp_path / name) / files.DATABASE
+        path = unpack(name, "stopped", tmp_path / name) / data_directory.DATABASE
         with fresh() as new, contextlib.closing(sqlite3.connect(path)) as recorded:
             integrity.seal(recorded)
             assert tables(new) == tables(recorded), (
@@ -111,8 +113,8 @@ def test_the_disk_format_has_a_new_number_if_the_tables_change(tmp_path: Path) -
             for row in recorded.execute(schema.SELECT_RECORDS):
                 since, aging_since = row[5] or 0.0, row[14] or 0.0
                 offsets = ClockOffsets(wall=since - aging_since)
-                again = schema.encode_row(
-                    schema.decode_row(row, offsets, origins.origin_of), offsets, origins.ensure_id
+                again = row_codec.encode_row(
+                    row_codec.decode_row(row, offsets, origins.origin_of), offsets, origins.ensure_id
                 )
                 assert again == pytest.approx(row, abs=1e-3), (
                     f"this record is written in another way than by commit {name.partition('-')[2]}, in the same "
@@ -122,9 +124,9 @@ def test_the_disk_format_has_a_new_number_if_the_tables_change(tmp_path: Path) -
 
 @pytest.mark.parametrize("name", RECORDED)
 def test_a_migrated_database_has_the_tables_of_a_new_one(name: str, tmp_path: Path) -> None:
-    path = unpack(name, "stopped", tmp_path) / files.DATABASE
+    path = unpack(name, "stopped", tmp_path) / data_directory.DATABASE
     with fresh() as new, contextlib.closing(sqlite3.connect(path, isolation_level=None)) as old:
-        schema.migrate(old)
+        migrations.migrate(old)
         integrity.seal(old)
         assert tables(old) == tables(new)
 
@@ -136,7 +138,7 @@ def test_a_backup_of_an_earlier_version_can_be_inspected_and_restored(name: str,
     assert f"{backups.inspect(path).format}" == name.partition("-")[0]
     kept = list(backups.read_stored_records(path))
     assert {file.name: file.read_bytes() for file in path.iterdir()} == before
-    backups.restore(path / files.DATABASE, tmp_path / "new")
+    backups.restore(path / data_directory.DATABASE, tmp_path / "new")
     assert list(backups.read_stored_records(tmp_path / "new")) == kept
 
 
@@ -145,7 +147,7 @@ def test_a_backup_of_an_earlier_version_can_be_inspected_and_restored(name: str,
 def test_a_crash_in_a_migration_leaves_the_old_format(name: str, step: int, tmp_path: Path) -> None:
     path = unpack(name, "killed", tmp_path)
     head = backups.inspect(path).head
-    with contextlib.closing(sqlite3.connect(path / files.DATABASE)) as connection:
+    with contextlib.closing(sqlite3.connect(path / data_directory.DATABASE)) as connection:
         before = list(connection.iterdump())
     crash = (
         "import os, signal, sqlite3, sys; from gossip_grpc.node.storage import files, schema\n"
@@ -153,21 +155,21 @@ def test_a_crash_in_a_migration_leaves_the_old_format(name: str, step: int, tmp_
         "    connection.execute('PRAGMA cache_size = 1')  # so that changes get into the file before the commit\n"
         "    step(connection)\n"
         "    os.kill(os.getpid(), signal.SIGKILL)\n"
-        f"step = schema.MIGRATIONS[{step}]; schema.MIGRATIONS |= {{{step}: killed}}\n"
-        f"files.Directory(sys.argv[1]).open({head.cluster!r}, 'a', 1)"
+        f"step = migrations.MIGRATIONS[{step}]; migrations.MIGRATIONS |= {{{step}: killed}}\n"
+        f"data_directory.Directory(sys.argv[1]).open({head.cluster!r}, 'a', 1)"
     )
     ended = subprocess.run([sys.executable, "-c", crash, str(path)], check=False, timeout=180)
     assert ended.returncode == -signal.SIGKILL
-    with contextlib.closing(sqlite3.connect(path / files.DATABASE)) as connection:
+    with contextlib.closing(sqlite3.connect(path / data_directory.DATABASE)) as connection:
         assert schema.version_of(connection) == int(name[0])
         assert list(connection.iterdump()) == before
-    files.Directory(path).open(head.cluster, "a", 1).close()
+    data_directory.Directory(path).open(head.cluster, "a", 1).close()
     assert backups.inspect(path).format == schema.DISK_FORMAT
 
 
 async def test_a_node_whose_generation_was_folded_in_format_2_starts_a_new_one(tmp_path: Path) -> None:
     path = unpack("2-0f42246", "folded", tmp_path)
-    with contextlib.closing(sqlite3.connect(path / files.DATABASE)) as connection:
+    with contextlib.closing(sqlite3.connect(path / data_directory.DATABASE)) as connection:
         connection.execute("INSERT INTO folded SELECT node_id, generation FROM origins WHERE node_id = 'a'")
         connection.commit()
     storage = Storage(path, "compat", "a")
@@ -179,12 +181,12 @@ async def test_a_node_whose_generation_was_folded_in_format_2_starts_a_new_one(t
 
 def test_a_damaged_database_of_an_older_format_is_rejected_and_left_unchanged(tmp_path: Path) -> None:
     path = unpack("2-0f42246", "stopped", tmp_path)
-    with contextlib.closing(sqlite3.connect(path / files.DATABASE)) as connection:
+    with contextlib.closing(sqlite3.connect(path / data_directory.DATABASE)) as connection:
         connection.execute("UPDATE records SET facts = 'x' WHERE kind = 9")
         connection.commit()
     with pytest.raises(ConfigError, match="damaged"):
-        files.Directory(path).open("compat", "a", 1)
-    with contextlib.closing(sqlite3.connect(path / files.DATABASE)) as connection:
+        data_directory.Directory(path).open("compat", "a", 1)
+    with contextlib.closing(sqlite3.connect(path / data_directory.DATABASE)) as connection:
         assert schema.version_of(connection) == 2
 
 
@@ -211,7 +213,7 @@ def test_stores_of_format_2_stopped_at_any_point_converge_to_the_same_state() ->
 def _load(script: str, now: float, offset: float) -> Store:
     with contextlib.closing(sqlite3.connect(":memory:", isolation_level=None)) as connection:
         connection.executescript(script)
-        schema.migrate(connection)
+        migrations.migrate(connection)
         head, origins = schema.read_head(connection), OriginTable(connection)
-        kept = list(schema.read_records(connection, origins, ClockOffsets(offset)))
+        kept = list(row_codec.read_records(connection, origins, ClockOffsets(offset)))
         return Store.load(Origin(head.node_id, head.generation), head.clock, kept, origins.read(), now, offset)

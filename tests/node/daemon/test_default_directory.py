@@ -8,7 +8,7 @@ import pytest
 from gossip_grpc import Config
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.daemon.start import start
-from gossip_grpc.node.storage.files import Directory
+from gossip_grpc.node.storage.data_directory import Directory
 from gossip_grpc.process.config import load
 from gossip_grpc.process.config.loading import check_default_directory
 from tests.support.processes import NodeProcess

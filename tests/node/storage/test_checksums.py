@@ -13,7 +13,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.client import Item
 from gossip_grpc.errors import ConfigError
-from gossip_grpc.node.storage import backups, files, integrity, log_frames
+from gossip_grpc.node.storage import backups, connections, data_directory, integrity, log_frames
 from gossip_grpc.node.storage.checksums import checksum_of, record_checksums
 from gossip_grpc.node.storage.confirmations import write_confirmations
 from gossip_grpc.node.storage.journal import Journal, JournalError, Row, Selection
@@ -36,7 +36,7 @@ async def stored(tmp_path):
         await node.counter.add("stock", 7)
         await node.set.add("admins", "ann")
         shutil.copytree(tmp_path / "stopped", tmp_path / "killed", ignore=shutil.ignore_patterns("*-shm", "lock"))
-    shutil.move(backups.copy_database(tmp_path / "stopped" / files.DATABASE), tmp_path / "backup.db")
+    shutil.move(backups.copy_database(tmp_path / "stopped" / data_directory.DATABASE), tmp_path / "backup.db")
     return tmp_path
 
 
@@ -57,7 +57,7 @@ async def load(directory):
 
 
 def execute(directory, script):
-    with closing(sqlite3.connect(directory / files.DATABASE)) as connection:
+    with closing(sqlite3.connect(directory / data_directory.DATABASE)) as connection:
         connection.executescript(script)
 
 
@@ -65,8 +65,8 @@ def execute(directory, script):
 async def test_a_node_loads_its_exact_state_or_does_not_start(stored, flips):
     directory = stored / "stopped"
     expected, rejected = await load(directory), 0
-    for content in flipped((directory / files.DATABASE).read_bytes(), flips):
-        (directory / files.DATABASE).write_bytes(content)
+    for content in flipped((directory / data_directory.DATABASE).read_bytes(), flips):
+        (directory / data_directory.DATABASE).write_bytes(content)
         try:
             assert await load(directory) == expected
         except ConfigError:
@@ -92,7 +92,7 @@ async def test_a_backup_has_its_exact_records_or_is_rejected(stored, flips):
 
 
 async def test_the_error_for_a_changed_value_names_the_remedy(stored):
-    for path in (stored / "backup.db", stored / "stopped" / files.DATABASE):
+    for path in (stored / "backup.db", stored / "stopped" / data_directory.DATABASE):
         path.write_bytes(path.read_bytes().replace(b"account 17", b"account 57"))
     with pytest.raises(ConfigError, match=r"is damaged \(the checksum of a record.*syncs its state from its peers"):
         await load(stored / "stopped")
@@ -102,24 +102,24 @@ async def test_the_error_for_a_changed_value_names_the_remedy(stored):
 
 
 async def test_damage_before_the_last_commit_of_a_log_is_reported(stored):
-    log = files.wal_path(stored / "killed" / files.DATABASE)
+    log = connections.wal_path(stored / "killed" / data_directory.DATABASE)
     content = log.read_bytes()
     for damaged in flipped(content, 40, end=len(content) // 2):
         log.write_bytes(damaged)
         with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
             await load(stored / "killed")
     with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
-        backups.restore(stored / "killed" / files.DATABASE, stored / "new")
-    files.wal_path(stored / "killed" / files.DATABASE, "-shm").unlink(missing_ok=True)
+        backups.restore(stored / "killed" / data_directory.DATABASE, stored / "new")
+    connections.wal_path(stored / "killed" / data_directory.DATABASE, "-shm").unlink(missing_ok=True)
     with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
         backups.check_directory(stored / "killed", "default", "a")
-    for path in (stored / "killed", stored / "killed" / files.DATABASE):
+    for path in (stored / "killed", stored / "killed" / data_directory.DATABASE):
         with pytest.raises(ConfigError, match="db-wal has a wrong checksum"):
             backups.inspect(path)
 
 
 def test_the_check_of_a_configuration_misses_a_database_as_the_start_does(stored):
-    (database := stored / "killed" / files.DATABASE).unlink()
+    (database := stored / "killed" / data_directory.DATABASE).unlink()
     with pytest.raises(ConfigError, match=r"its state\.db is missing"):
         backups.check_directory(stored / "killed", "default", "a")
     database.symlink_to(stored / "unmounted")
@@ -144,7 +144,7 @@ def test_commits_that_overtake_the_check_of_a_log_are_no_damage(tmp_path, monkey
 
 
 async def test_a_commit_that_a_crash_has_cut_short_is_no_damage(stored):
-    log = files.wal_path(stored / "killed" / files.DATABASE)
+    log = connections.wal_path(stored / "killed" / data_directory.DATABASE)
     content = log.read_bytes()
     for torn in (content[:-700], content[:-1_500] + bytes(300) + content[-1_200:], bytes(4_096), b""):
         log.write_bytes(torn)
@@ -185,7 +185,7 @@ def test_a_lost_sector_is_damage_only_if_a_later_commit_follows(tmp_path, skippe
 @pytest.fixture
 def killed(tmp_path):
     """A killed node's directory, with the log and its index as they were before and after the last commit."""
-    directory = files.Directory(tmp_path / "running")
+    directory = data_directory.Directory(tmp_path / "running")
     directory.lock()
     with closing(directory.open("default", "a", 1)) as connection:
         states = []
@@ -193,13 +193,13 @@ def killed(tmp_path):
             connection.execute("BEGIN")
             write_confirmations(connection, text)
             connection.execute("COMMIT")
-            states.append((directory.log.read_bytes(), files.wal_path(directory.database, "-shm").read_bytes()))
+            states.append((directory.log.read_bytes(), connections.wal_path(directory.database, "-shm").read_bytes()))
         shutil.copytree(directory.path, tmp_path / "killed")
     directory.unlock()
 
     def arrange(log, index):
-        files.wal_path(tmp_path / "killed" / files.DATABASE).write_bytes(log)
-        files.wal_path(tmp_path / "killed" / files.DATABASE, "-shm").write_bytes(index)
+        connections.wal_path(tmp_path / "killed" / data_directory.DATABASE).write_bytes(log)
+        connections.wal_path(tmp_path / "killed" / data_directory.DATABASE, "-shm").write_bytes(index)
         return tmp_path / "killed"
 
     return arrange, *states
@@ -217,7 +217,7 @@ async def test_damage_to_the_last_commit_of_a_log_is_reported(killed):
 async def test_reading_a_directory_neither_overlooks_nor_hides_a_lost_commit(killed, tmp_path):
     arrange, (earlier, _), (_, index) = killed
     directory, warnings = arrange(earlier, index), []
-    backups.restore(directory / files.DATABASE, tmp_path / "new", warn=warnings.append)
+    backups.restore(directory / data_directory.DATABASE, tmp_path / "new", warn=warnings.append)
     assert "lacks its last writes" in warnings[0]
     assert (await load(tmp_path / "new"))[3] == "earlier"
     with pytest.raises(ConfigError, match="has lost acknowledged writes"):
@@ -229,7 +229,7 @@ async def test_reading_a_directory_neither_overlooks_nor_hides_a_lost_commit(kil
 @pytest.mark.parametrize("left", [None, b""], ids=["deleted", "emptied"])
 async def test_a_killed_node_does_not_start_without_its_log(stored, left):
     directory = stored / "killed"
-    log = files.wal_path(directory / files.DATABASE)
+    log = connections.wal_path(directory / data_directory.DATABASE)
     content = log.read_bytes()
     log.unlink() if left is None else log.write_bytes(left)
     with pytest.raises(ConfigError, match="lacks its last writes"):
@@ -238,7 +238,7 @@ async def test_a_killed_node_does_not_start_without_its_log(stored, left):
         backups.check_directory(directory, "default", "a")
     with pytest.raises(ConfigError, match="lacks its last writes"):
         backups.inspect(directory)
-    backups.restore(directory / files.DATABASE, stored / "new", allow_missing_log=True)
+    backups.restore(directory / data_directory.DATABASE, stored / "new", allow_missing_log=True)
     for _ in range(2):
         await load(stored / "new")
     log.write_bytes(content)
@@ -247,11 +247,11 @@ async def test_a_killed_node_does_not_start_without_its_log(stored, left):
 
 
 async def test_a_start_that_fails_after_a_kill_during_a_checkpoint_can_be_repeated(stored):
-    with closing(files.connect(stored / "killed" / files.DATABASE)) as connection:
+    with closing(connections.connect(stored / "killed" / data_directory.DATABASE)) as connection:
         remove_log_marker(connection)
         copy_running_directory(stored / "killed", stored / "unmarked")
     await load(stored / "unmarked")
-    assert not files.wal_path(stored / "unmarked" / files.DATABASE).exists()
+    assert not connections.wal_path(stored / "unmarked" / data_directory.DATABASE).exists()
     async with Node(config("a", data_dir=str(stored / "unmarked"))) as node:
         assert (await node.kv.get("key/1")).value == "account 1"
 
@@ -259,7 +259,7 @@ async def test_a_start_that_fails_after_a_kill_during_a_checkpoint_can_be_repeat
 async def test_a_node_starts_after_a_torn_commit_with_any_index_that_a_crash_can_leave(killed):
     arrange, (_, earlier), (log, later) = killed
     of_another_log = later.replace(log[16:24], bytes(8))
-    database = arrange(log, later) / files.DATABASE
+    database = arrange(log, later) / data_directory.DATABASE
     content = database.read_bytes()
     for index in (earlier, later[:48] + earlier[48:], of_another_log, bytes(len(later)), later[:3], b""):
         database.write_bytes(content)
@@ -268,9 +268,11 @@ async def test_a_node_starts_after_a_torn_commit_with_any_index_that_a_crash_can
 
 async def test_a_node_starts_after_a_crash_between_the_header_of_its_log_and_the_first_frame(stored):
     directory = stored / "stopped"
-    database = directory / files.DATABASE
-    files.wal_path(database).write_bytes(files.wal_path(stored / "killed" / files.DATABASE).read_bytes()[:32])
-    files.wal_path(database, "-shm").write_bytes(bytes(32_768))
+    database = directory / data_directory.DATABASE
+    connections.wal_path(database).write_bytes(
+        connections.wal_path(stored / "killed" / data_directory.DATABASE).read_bytes()[:32]
+    )
+    connections.wal_path(database, "-shm").write_bytes(bytes(32_768))
     backups.check_directory(directory, config("a").cluster, "a")
     backups.restore(database, stored / "restored")
     async with Node(config("a", data_dir=str(directory))) as node:
@@ -279,11 +281,11 @@ async def test_a_node_starts_after_a_crash_between_the_header_of_its_log_and_the
 
 @pytest.mark.parametrize("offset", [0, 3, 8])
 async def test_a_log_with_a_damaged_header_is_reported_and_can_be_left_out(stored, offset):
-    database = stored / "killed" / files.DATABASE
-    content = bytearray(files.wal_path(database).read_bytes())
+    database = stored / "killed" / data_directory.DATABASE
+    content = bytearray(connections.wal_path(database).read_bytes())
     content[offset] ^= 0x10
-    files.wal_path(database).write_bytes(content)
-    files.wal_path(database, "-shm").write_bytes(bytes(32_768))
+    connections.wal_path(database).write_bytes(content)
+    connections.wal_path(database, "-shm").write_bytes(bytes(32_768))
     with pytest.raises(ConfigError, match="has a wrong checksum"):
         await load(stored / "killed")
     with pytest.raises(ConfigError, match="--without-log"):
@@ -305,7 +307,7 @@ REPLACE INTO meta VALUES ('clock_reserve', 5), ('sequence_reserve', 1000), ('con
 async def test_rows_from_a_rollback_are_accepted_and_get_checksums(stored):
     directory = stored / "stopped"
     execute(directory, ROLLBACK)
-    backups.restore(directory / files.DATABASE, stored / "restored")
+    backups.restore(directory / data_directory.DATABASE, stored / "restored")
     for each in (directory, directory, stored / "restored"):
         assert "rewritten" in [record.content for record in (await load(each))[0].plain_values]
     execute(directory, "UPDATE records SET value = 'sewritten' WHERE key = 'key/1'")

@@ -5,7 +5,7 @@ from contextlib import AsyncExitStack, closing
 from pathlib import Path
 
 from gossip_grpc import Node
-from gossip_grpc.node.storage import backups, files
+from gossip_grpc.node.storage import backups, data_directory
 from tests.support.nodes import config, settle, until
 
 SECRET = "a line of a private key\n"  # noqa: S105  made up
@@ -19,13 +19,13 @@ async def test_a_deleted_value_leaves_the_database(tmp_path: Path) -> None:
     for step in ("put", "delete"):
         async with Node(config("a", data_dir=str(tmp_path))) as node:
             await (node.kv.put("key", SECRET * 200) if step == "put" else node.kv.delete("key"))
-        assert has_secret(tmp_path / files.DATABASE) is (step == "put")
+        assert has_secret(tmp_path / data_directory.DATABASE) is (step == "put")
 
 
 async def test_a_backup_lacks_what_an_older_release_left_in_free_pages(tmp_path: Path) -> None:
     async with Node(config("a", data_dir=str(tmp_path))) as node:
         await node.kv.put("key", "value")
-    with closing(sqlite3.connect(database := tmp_path / files.DATABASE, isolation_level=None)) as connection:
+    with closing(sqlite3.connect(database := tmp_path / data_directory.DATABASE, isolation_level=None)) as connection:
         connection.execute("PRAGMA secure_delete = OFF")
         connection.execute("INSERT INTO meta VALUES ('old', ?)", [SECRET * 200])
         connection.execute("DELETE FROM meta WHERE name = 'old'")
@@ -51,7 +51,7 @@ async def test_no_backup_has_a_value_that_another_node_has_deleted(tmp_path: Pat
         snapshot = backups.write_snapshot("default", store.snapshot()(), store.wall_offset)
         assert not has_secret(snapshot.move_into(tmp_path))
     for name in "abc":
-        backup = backups.copy_database(tmp_path / name / files.DATABASE)
+        backup = backups.copy_database(tmp_path / name / data_directory.DATABASE)
         assert not has_secret(backup)
         backups.restore(backup, tmp_path / f"restored-{name}")
         async with Node(config(name, data_dir=str(tmp_path / f"restored-{name}"), bootstrap_window=0)) as node:

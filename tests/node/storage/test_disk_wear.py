@@ -11,7 +11,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.core.model.records import Kind
-from gossip_grpc.node.storage import files, schema, writer
+from gossip_grpc.node.storage import connections, data_directory, schema, writer
 from tests.node.storage.test_storage import followed
 from tests.support.nodes import agree, config, settle, silence, until
 from tests.support.processes import DEADLINE
@@ -46,7 +46,7 @@ async def test_a_write_that_nothing_waits_for_still_reaches_the_disk(tmp_path: P
     async with Node(config(data_dir=str(tmp_path))) as node:
         await node.kv.put("first", "v")
         await node.kv.put("second", "v", durability="memory")
-        with contextlib.closing(files.connect_to_read(tmp_path / files.DATABASE)) as reader:
+        with contextlib.closing(connections.connect_to_read(tmp_path / data_directory.DATABASE)) as reader:
             await until(lambda: reader.execute("SELECT 1 FROM records WHERE key = 'second'").fetchall())
 
 
@@ -107,9 +107,10 @@ async def test_an_ordinary_commit_does_not_raise_the_reserve(tmp_path):
 
 @pytest.mark.parametrize("has_reader", [False, True])
 async def test_a_database_with_large_pages_is_rewritten_unless_it_is_open(tmp_path: Path, has_reader: bool) -> None:
-    settings, path = config(data_dir=str(tmp_path)), tmp_path / files.DATABASE
+    settings, path = config(data_dir=str(tmp_path)), tmp_path / data_directory.DATABASE
     with pytest.MonkeyPatch.context() as earlier_release:
-        earlier_release.setattr(files, "PAGE_BYTES", 4096)
+        for module in (connections, data_directory):
+            earlier_release.setattr(module, "PAGE_BYTES", 4096)
         async with Node(settings) as node:
             await node.kv.put("k", "v")
     path.chmod(0o640)
@@ -118,8 +119,8 @@ async def test_a_database_with_large_pages_is_rewritten_unless_it_is_open(tmp_pa
             reader.execute("SELECT * FROM meta").fetchall()
         async with Node(settings) as node:
             assert node.engine.store.registers.get("k").content == "v"
-    with contextlib.closing(files.connect_to_read(path)) as reader:
-        assert reader.execute("PRAGMA page_size").fetchone() == (4096 if has_reader else files.PAGE_BYTES,)
+    with contextlib.closing(connections.connect_to_read(path)) as reader:
+        assert reader.execute("PRAGMA page_size").fetchone() == (4096 if has_reader else connections.PAGE_BYTES,)
     assert path.stat().st_mode & 0o777 == 0o640
     assert not list(path.parent.glob(".gossip-grpc-*"))
 
@@ -135,7 +136,7 @@ async def test_small_writes_do_not_read_large_values(tmp_path, has_row_ids):
         if not has_row_ids:
             tables = schema._TABLES.removesuffix(";\n")  # noqa: SLF001  the layout of earlier releases
             earlier_release.setattr(schema, "_TABLES", f"{tables} WITHOUT ROWID")
-            earlier_release.setattr(files, "_MAX_REWRITTEN_BYTES", 0)
+            earlier_release.setattr(data_directory, "_MAX_REWRITTEN_BYTES", 0)
         async with Node(settings) as node:
             for number in range(12):
                 await node.kv.put(f"large/{number}", bytes(1 << 20))

@@ -6,8 +6,8 @@ from gossip_grpc import Node
 from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.core.replica.store import Store
-from gossip_grpc.node.storage import integrity, record_rows, schema, writer
-from gossip_grpc.node.storage.schema import OriginTable
+from gossip_grpc.node.storage import integrity, record_rows, row_codec, writer
+from gossip_grpc.node.storage.origin_table import OriginTable
 from tests.node.storage.test_storage import memory
 from tests.support.nodes import agree, config, failing_disks, until, wait_for_links
 from tests.support.samples import A, B, register
@@ -18,7 +18,7 @@ MIB = 1 << 20
 def test_verifying_and_sealing_large_values_takes_a_few_of_them_at_a_time():
     with memory() as connection:
         stored = [StoredRecord(register(f"k{n}", bytes(MIB), A, n), Area.SLOT) for n in range(1, 41)]
-        record_rows.insert_records(connection, OriginTable(connection), stored, schema.ClockOffsets())
+        record_rows.insert_records(connection, OriginTable(connection), stored, row_codec.ClockOffsets())
         connection.execute("UPDATE records SET checksum = NULL")
         connection.execute("INSERT INTO meta VALUES ('clock_reserve', 1)")
         tracemalloc.start()

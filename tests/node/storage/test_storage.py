@@ -26,9 +26,19 @@ from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Digest
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import ConfigError, GossipError, LocalError, Reason, UnavailableError
-from gossip_grpc.node.storage import backups, files, record_rows, schema, writer
-from gossip_grpc.node.storage.files import Directory
-from gossip_grpc.node.storage.schema import Head, OriginTable
+from gossip_grpc.node.storage import (
+    backups,
+    connections,
+    data_directory,
+    migrations,
+    record_rows,
+    row_codec,
+    schema,
+    writer,
+)
+from gossip_grpc.node.storage.data_directory import Directory
+from gossip_grpc.node.storage.origin_table import OriginTable
+from gossip_grpc.node.storage.schema import Head
 from gossip_grpc.node.storage.writer import Commit, RecoveredState, Storage
 from tests.support import samples
 from tests.support.nodes import config, failing_disks, until
@@ -84,11 +94,11 @@ any_stored = st.builds(StoredRecord, any_record, st.sampled_from(Area), st.none(
 @pytest.mark.long
 @given(st.lists(any_stored, unique_by=lambda one: one.record.dot))
 def test_records_that_are_written_together_have_the_same_rows_as_single_ones(stored: list[StoredRecord]) -> None:
-    offsets = schema.ClockOffsets()
+    offsets = row_codec.ClockOffsets()
     with memory() as connection:
         numbers = OriginTable(connection)
         record_rows.insert_records(connection, numbers, stored, offsets)
-        expected = {schema.encode_row(one, offsets, numbers.ensure_id) for one in stored}
+        expected = {row_codec.encode_row(one, offsets, numbers.ensure_id) for one in stored}
         assert set(connection.execute(schema.SELECT_RECORDS)) == expected
         values, others = record_rows.read_all(connection, numbers, offsets)
     assert Counter([*others, *(StoredRecord(value, Area.SLOT) for value in values)]) == Counter(stored)
@@ -99,7 +109,7 @@ def test_records_that_are_written_together_have_the_same_rows_as_single_ones(sto
 )
 def test_a_commit_can_be_larger_than_a_statement(count: int, value_bytes: int, max_parameters: int) -> None:
     records = [register(f"k{number}", "v" * value_bytes, A, number) for number in range(1, count + 1)]
-    offsets = schema.ClockOffsets()
+    offsets = row_codec.ClockOffsets()
     with memory() as connection:
         connection.setlimit(sqlite3.SQLITE_LIMIT_VARIABLE_NUMBER, max_parameters)
         numbers = OriginTable(connection)
@@ -114,8 +124,10 @@ def test_a_record_of_any_kind_and_area_survives_a_round_trip(record: Record, are
     kept = StoredRecord(record, area, since, None if since is None else since + 2)
     with memory() as connection:
         numbers = OriginTable(connection)
-        connection.execute(INSERT_ROW, schema.encode_row(kept, schema.ClockOffsets(OFFSET, 64.0), numbers.ensure_id))
-        (found,) = schema.read_records(connection, OriginTable(connection), schema.ClockOffsets(OFFSET, 64.0))
+        connection.execute(
+            INSERT_ROW, row_codec.encode_row(kept, row_codec.ClockOffsets(OFFSET, 64.0), numbers.ensure_id)
+        )
+        (found,) = row_codec.read_records(connection, OriginTable(connection), row_codec.ClockOffsets(OFFSET, 64.0))
     assert found == kept
     assert type(found.record.content) is type(record.content)
 
@@ -136,7 +148,7 @@ def test_rows_are_readable_in_the_sqlite_shell() -> None:
     kept = [StoredRecord(register("k", "text"), Area.SLOT), StoredRecord(register("b", b"\x00", sequence=2), Area.SLOT)]
     with memory() as connection:
         numbers = OriginTable(connection)
-        record_rows.insert_records(connection, numbers, kept, schema.ClockOffsets(OFFSET, 64.0))
+        record_rows.insert_records(connection, numbers, kept, row_codec.ClockOffsets(OFFSET, 64.0))
         shown = connection.execute("SELECT key, value, typeof(value) FROM records ORDER BY key").fetchall()
     assert shown == [("b", b"\x00", "blob"), ("k", "text", "text")]
 
@@ -266,7 +278,7 @@ def test_many_changes_add_up_to_the_store(data: st.DataObject) -> None:
             for origin, knowledge in batch.origins.items():
                 numbers.write(origin, knowledge)
             record_rows.delete_records(connection, numbers, batch.removed_by_origin())
-            record_rows.insert_records(connection, numbers, batch.stored.values(), schema.ClockOffsets(OFFSET, 64.0))
+            record_rows.insert_records(connection, numbers, batch.stored.values(), row_codec.ClockOffsets(OFFSET, 64.0))
 
         for step in range(data.draw(st.integers(1, 12))):
             key = data.draw(st.sampled_from("xy"))
@@ -292,7 +304,7 @@ def test_many_changes_add_up_to_the_store(data: st.DataObject) -> None:
                     whole = writer.Commit()
         _take(store, whole)
         write(whole)
-        values, found = record_rows.read_all(connection, numbers, schema.ClockOffsets(OFFSET, 64.0))
+        values, found = record_rows.read_all(connection, numbers, row_codec.ClockOffsets(OFFSET, 64.0))
         known = numbers.read()
     loaded = Store.load(store.origin, store.clock.time, found, known, 0.0, 0.0, values)
     assert contents(loaded) == contents(store)
@@ -528,18 +540,18 @@ def test_a_disk_without_space_for_a_database_is_rejected(small_disk: Path) -> No
 
 @pytest.mark.parametrize("left", [0, 1, 50, 5000, 60_000])
 def test_a_truncated_database_is_rejected_and_left_unchanged(directory: Path, left: int) -> None:
-    database = directory / files.DATABASE
+    database = directory / data_directory.DATABASE
     torn = database.read_bytes()[:left]
     database.write_bytes(torn)
     message = open_error(directory)
     assert "truncated" in message or "damaged" in message or "not a gossip-grpc database" in message
     assert database.read_bytes() == torn
-    assert {path.name for path in directory.iterdir()} == {files.DATABASE, files.LOCK}
+    assert {path.name for path in directory.iterdir()} == {data_directory.DATABASE, data_directory.LOCK}
 
 
 @pytest.mark.parametrize("page", [0, 1, 3, 20])
 def test_a_database_with_a_damaged_page_is_rejected_and_left_unchanged(directory: Path, page: int) -> None:
-    database = directory / files.DATABASE
+    database = directory / data_directory.DATABASE
     raw = bytearray(database.read_bytes())
     begin = page * 4096 + (100 if page == 0 else 0)  # behind the header of the file
     raw[begin : begin + 400] = b"\xa5" * 400
@@ -588,34 +600,34 @@ async def test_no_single_error_of_stat_at_a_start_loses_data(directory: Path, mo
 
 def test_a_file_system_without_wal_support_is_reported() -> None:
     with pytest.raises(sqlite3.Error, match="journal mode memory instead"):
-        files.connect(Path(":memory:"))  # the one place where every SQLite refuses
+        connections.connect(Path(":memory:"))  # the one place where every SQLite refuses
 
 
 @pytest.mark.parametrize(
     ("change", "why"), [("kind = 77", "the checksum"), ("value = CAST(x'ff' AS TEXT)", "Could not decode")]
 )
 def test_a_row_that_no_version_writes_is_reported_as_damage(directory: Path, change: str, why: str) -> None:
-    with contextlib.closing(sqlite3.connect(directory / files.DATABASE)) as connection, connection:
+    with contextlib.closing(sqlite3.connect(directory / data_directory.DATABASE)) as connection, connection:
         connection.execute(f"UPDATE records SET {change} WHERE sequence = 1")  # noqa: S608  constants
     assert f"damaged ({why}" in open_error(directory)
 
 
 def test_a_file_of_another_program_is_rejected(tmp_path: Path) -> None:
-    (tmp_path / files.DATABASE).write_text("a text, and longer than the magic of SQLite")
+    (tmp_path / data_directory.DATABASE).write_text("a text, and longer than the magic of SQLite")
     assert "not a gossip-grpc database" in open_error(tmp_path)
-    (tmp_path / files.DATABASE).unlink()
-    with contextlib.closing(sqlite3.connect(tmp_path / files.DATABASE)) as connection, connection:
+    (tmp_path / data_directory.DATABASE).unlink()
+    with contextlib.closing(sqlite3.connect(tmp_path / data_directory.DATABASE)) as connection, connection:
         connection.execute("CREATE TABLE bookmarks (id)")
-    before = (tmp_path / files.DATABASE).read_bytes()
+    before = (tmp_path / data_directory.DATABASE).read_bytes()
     assert "another program's database" in open_error(tmp_path)
-    assert (tmp_path / files.DATABASE).read_bytes() == before
+    assert (tmp_path / data_directory.DATABASE).read_bytes() == before
 
 
 def test_a_directory_of_another_node_or_cluster_is_rejected(directory: Path) -> None:
-    before = (directory / files.DATABASE).read_bytes()
+    before = (directory / data_directory.DATABASE).read_bytes()
     assert "node_id 'a', but this node's is 'b'" in open_error(directory, node_id="b")
     assert "cluster 'c', but this node's is 'other'" in open_error(directory, cluster="other")
-    assert (directory / files.DATABASE).read_bytes() == before
+    assert (directory / data_directory.DATABASE).read_bytes() == before
 
 
 async def test_an_unused_directory_can_be_taken_by_any_node(tmp_path: Path) -> None:
@@ -640,25 +652,25 @@ async def test_a_directory_in_use_is_rejected(tmp_path: Path) -> None:
 
 
 def test_a_newer_format_is_rejected(directory: Path) -> None:
-    with contextlib.closing(sqlite3.connect(directory / files.DATABASE)) as connection:
+    with contextlib.closing(sqlite3.connect(directory / data_directory.DATABASE)) as connection:
         connection.execute(f"PRAGMA user_version = {schema.DISK_FORMAT + 1}")
-    before = (directory / files.DATABASE).read_bytes()
+    before = (directory / data_directory.DATABASE).read_bytes()
     assert (
         f"has format {schema.DISK_FORMAT + 1}, but this version of gossip-grpc supports only up to {schema.DISK_FORMAT}"
         in open_error(directory)
     )
-    assert (directory / files.DATABASE).read_bytes() == before
+    assert (directory / data_directory.DATABASE).read_bytes() == before
 
 
 def test_a_file_without_a_format_is_rejected_as_damaged(directory: Path) -> None:
-    with contextlib.closing(sqlite3.connect(directory / files.DATABASE)) as connection:
+    with contextlib.closing(sqlite3.connect(directory / data_directory.DATABASE)) as connection:
         connection.execute("PRAGMA user_version = 0")
     assert "damaged (its format is 0)" in open_error(directory)
 
 
 def test_a_log_without_its_database_is_rejected(directory: Path) -> None:
-    (directory / files.DATABASE).unlink()
-    (directory / (files.DATABASE + "-wal")).write_bytes(b"what a node wrote last")
+    (directory / data_directory.DATABASE).unlink()
+    (directory / (data_directory.DATABASE + "-wal")).write_bytes(b"what a node wrote last")
     assert "put the database back" in open_error(directory)
 
 
@@ -675,11 +687,11 @@ async def test_an_older_format_is_migrated_atomically(directory: Path, monkeypat
     newest = schema.DISK_FORMAT + 2
     monkeypatch.setattr(schema, "DISK_FORMAT", newest)
     broken = {newest - 2: step(1, "CREATE TABLE more (id)"), newest - 1: step(2, "no statement")}
-    monkeypatch.setattr(schema, "MIGRATIONS", broken)
+    monkeypatch.setattr(migrations, "MIGRATIONS", broken)
     assert "syntax error" in open_error(directory)
     assert _format(directory) == newest - 2
     whole = {newest - 2: step(3, "CREATE TABLE more (id)"), newest - 1: step(4, "INSERT INTO more VALUES (5)")}
-    monkeypatch.setattr(schema, "MIGRATIONS", whole)
+    monkeypatch.setattr(migrations, "MIGRATIONS", whole)
     async with followed(directory) as one:
         assert one.contents.origin == Origin("a", 1)
         assert len(one.contents.plain_values) == 2000
@@ -688,7 +700,7 @@ async def test_an_older_format_is_migrated_atomically(directory: Path, monkeypat
 
 
 def _format(directory: Path) -> int:
-    with contextlib.closing(sqlite3.connect(directory / files.DATABASE)) as connection:
+    with contextlib.closing(sqlite3.connect(directory / data_directory.DATABASE)) as connection:
         return schema.version_of(connection)
 
 
@@ -913,7 +925,7 @@ async def test_a_restored_node_never_takes_an_older_generation(tmp_path: Path) -
 
 def test_restore_requires_an_intact_backup_and_a_directory_without_a_database(directory: Path, tmp_path: Path) -> None:
     good = tmp_path / "good"
-    shutil.copyfile(directory / files.DATABASE, good)
+    shutil.copyfile(directory / data_directory.DATABASE, good)
     with pytest.raises(ConfigError, match="is not empty, and was left unchanged"):
         backups.restore(good, directory)
     bad = tmp_path / "bad"
@@ -948,11 +960,11 @@ async def test_a_read_only_snapshot_of_a_killed_nodes_volume_is_readable(small_d
         one.store.write(Kind.REGISTER, "x", "1", 0)
         await one.save()
         for ending in ("", "-wal"):
-            shutil.copy(small_disk / "d" / f"{files.DATABASE}{ending}", snapshot)
+            shutil.copy(small_disk / "d" / f"{data_directory.DATABASE}{ending}", snapshot)
     with _read_only(snapshot):
         assert backups.inspect(snapshot).counts[Kind.REGISTER] == 1
         assert [kept.record.slot for kept in backups.read_stored_records(snapshot, "x")] == ["x"]
-        backups.restore(snapshot / files.DATABASE, small_disk / "new")
+        backups.restore(snapshot / data_directory.DATABASE, small_disk / "new")
     assert backups.inspect(small_disk / "new").counts[Kind.REGISTER] == 1
 
 
@@ -972,7 +984,7 @@ async def test_overwrites_do_not_grow_the_file_beyond_its_content(tmp_path: Path
                 one.store.write(Kind.REGISTER, f"k{index}", f"{turn}" + "v" * 100, 0)
             await one.save()
         assert one.storage.file_bytes < 16 << 20
-    assert (tmp_path / "d" / files.DATABASE).stat().st_size < 2 << 20
+    assert (tmp_path / "d" / data_directory.DATABASE).stat().st_size < 2 << 20
 
 
 @pytest.mark.real

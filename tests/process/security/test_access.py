@@ -33,12 +33,9 @@ from gossip_grpc.client.results import KeyValueEventKind
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc, event_pb2, kv_pb2, peer_pb2
 from gossip_grpc.node.server.access import certificates as node_certificates
-from gossip_grpc.node.server.access.rights import (
-    AUDIT_LOG_PERIOD,
-    AccessGuard,
-    AuditLog,
-    checks_in,
-)
+from gossip_grpc.node.server.access.audit import AUDIT_LOG_PERIOD, AuditLog
+from gossip_grpc.node.server.access.guard import AccessGuard
+from gossip_grpc.node.server.access.rights import checks_in
 from gossip_grpc.node.server.methods import RpcMethod
 from gossip_grpc.process.security import ReloadingValue, cluster_key
 from gossip_grpc.process.security.access import (

@@ -22,8 +22,9 @@ from gossip_grpc.errors import LimitError, ProtocolError, Reason
 from gossip_grpc.node.calls.caller import Caller
 from gossip_grpc.node.response_budget import ResponseBudget
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES
+from gossip_grpc.node.server.access.audit import AuditLog
 from gossip_grpc.node.server.access.callers import forwarded_address
-from gossip_grpc.node.server.access.rights import AccessGuard, AuditLog, Credential
+from gossip_grpc.node.server.access.guard import AccessGuard, Credential
 from gossip_grpc.node.server.fairness.fair_queue import FairQueue, Flow
 from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls
 
