@@ -23,6 +23,7 @@ SERVFAIL, so that resolvers try another server and proxies keep their last resul
 instances may be registering again (`completeness.py`).
 """
 
+import asyncio
 import math
 import random
 from collections.abc import Callable, Iterable, Iterator
@@ -46,7 +47,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import instances
-from gossip_grpc.node.discovery.completeness import assess_list, is_awaiting_instances
+from gossip_grpc.node.discovery.completeness import assess_list, has_restarted, is_awaiting_instances
 from gossip_grpc.node.discovery.dns_cache import Lookup, ResponseCache
 from gossip_grpc.node.discovery.dns_messages import Reply, decode_query, empty_response, encode_response
 from gossip_grpc.node.discovery.host_names import is_host_name
@@ -208,7 +209,7 @@ class DnsZone:
         if not found:
             lookup.read_state = partial(self._read_absence, lookup.read_state, name)
             self._require_all_instances()
-            if self._is_returning(name):
+            if self._is_returning(name, asyncio.get_running_loop().time()):
                 raise NotSyncedError
             if next(instances.iter_instances(store, name), None) is None:
                 raise NoSuchNameError
@@ -226,17 +227,23 @@ class DnsZone:
 
     def _read_absence(self, read_state: Callable[[], object], service: str = "") -> object:
         """Add to a state whether the node can tell that a record does not exist."""
-        engine = self._engine
-        return read_state(), engine.sync_state.has_synced, is_awaiting_instances(engine), self._is_returning(service)
+        engine, now = self._engine, asyncio.get_running_loop().time()
+        return (
+            read_state(),
+            engine.sync_state.has_synced,
+            is_awaiting_instances(engine, now),
+            self._is_returning(service, now),
+        )
 
-    def _is_returning(self, service: str) -> bool:
-        has_restarted = self._engine.view.lifecycle.former_run is not None
-        return bool(service) and has_restarted and assess_list(self._engine, service, lambda _: True).returning > 0
+    def _is_returning(self, service: str, now: float) -> bool:
+        if not (service and has_restarted(self._engine)):
+            return False
+        return assess_list(self._engine, now, service, lambda _: True).returning > 0
 
     def _require_all_instances(self) -> None:
         """Raise NotSyncedError unless the node can tell that an instance does not exist."""
         self._require_synced()
-        if is_awaiting_instances(self._engine):
+        if is_awaiting_instances(self._engine, asyncio.get_running_loop().time()):
             raise NotSyncedError
 
     def _require_synced(self) -> None:

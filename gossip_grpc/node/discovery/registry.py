@@ -11,11 +11,11 @@ from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import checks, instances, maintenance
 from gossip_grpc.node.discovery.checks import CheckPlan, CheckRateLimiter, CheckState
-from gossip_grpc.node.discovery.completeness import learn_cluster_uptime
 from gossip_grpc.node.discovery.host_lookups import MAX_LOOKUPS, follow_host_name
 from gossip_grpc.node.discovery.host_names import is_host_name
 from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, ActiveCheck, Health, InstanceClaim, LocalInstance
 from gossip_grpc.node.discovery.registrations import Registrations
+from gossip_grpc.node.discovery.uptime_probes import learn_cluster_uptime
 from gossip_grpc.node.discovery.zone_distances import ZoneDistances
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.peers.routes import is_address_gone

@@ -176,9 +176,8 @@ class _SharedList:
         def is_wanted(instance: Instance) -> bool:
             return matches_service(selection.readable, instance.service) and selection.tags.issubset(instance.tags)
 
-        return assess_list(
-            self._node.engine, selection.service, is_wanted, include_unhealthy=selection.include_unhealthy
-        )
+        engine, now = self._node.engine, self._node.driver.now()
+        return assess_list(engine, now, selection.service, is_wanted, include_unhealthy=selection.include_unhealthy)
 
     def _apply_changes(self, old: dict[str, Instance]) -> tuple[dict[str, Instance], list[str]]:
         """Return the current instances, and the names of those that differ from `old`."""

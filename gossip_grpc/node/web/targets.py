@@ -1,5 +1,6 @@
 """Serves service instances as scrape targets for Prometheus HTTP service discovery."""
 
+import asyncio
 import re
 from collections.abc import AsyncIterator, Iterator
 from typing import Any
@@ -40,7 +41,8 @@ class ScrapeTargets:
             for service in filters["service"] or [""]:
                 instances = self._iter_instances(service, HttpCaller(exchange))
                 found += [_scrape_target(one) async for one in instances if set(filters["tag"]) <= set(one.tags)]
-            if is_awaiting_members(self._engine) if found else is_awaiting_instances(self._engine):
+            is_awaiting = is_awaiting_members if found else is_awaiting_instances
+            if is_awaiting(self._engine, asyncio.get_running_loop().time()):
                 raise NotReadyError("the node has only just synced, so instances may still be registering again")
         except ProtocolError as error:
             await send_error(exchange, error)

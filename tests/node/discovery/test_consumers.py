@@ -263,7 +263,9 @@ async def test_a_rolling_restart_of_an_established_cluster_gives_no_servfail(mon
     async def restart(node):
         await node.stop()
         await node.start()
-        await until(lambda: node.engine.sync_state.is_in_sync and not is_awaiting_instances(node.engine))
+        await until(
+            lambda: node.engine.sync_state.is_in_sync and not is_awaiting_instances(node.engine, node.driver.now())
+        )
         assert (await ask_dns(node, query("other.service.gossip"))).header.rcode == RCODE.NXDOMAIN
 
     async with a, b:
@@ -300,10 +302,10 @@ async def test_a_restarted_node_answers_while_a_minority_is_down_and_after_it_is
         async with a:
             await until(lambda: a.engine.sync_state.is_in_sync and a.engine.store.leases.down == {"c"})
             assert (await ask_http(a.http_address, "/sd/prometheus")).status == 200
-            assert is_awaiting_instances(a.engine)
+            assert is_awaiting_instances(a.engine, a.driver.now())
             isolated = replace(a.engine.sync_state, status=SyncStatus.ISOLATED)
             monkeypatch.setattr(type(a.engine), "sync_state", isolated)
-            assert not is_awaiting_instances(a.engine)
+            assert not is_awaiting_instances(a.engine, a.driver.now())
 
 
 def deploy(node, count=8):

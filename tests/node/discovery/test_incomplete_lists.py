@@ -42,7 +42,7 @@ async def restart_before_a_check(monkeypatch, tmp_path):
         async with node:
             await node.wait_ready()
             node.engine.sync.record_cluster_uptime(7200, node.driver.now())
-            assert not completeness.is_awaiting_instances(node.engine)
+            assert not completeness.is_awaiting_instances(node.engine, node.driver.now())
             try:
                 yield node, port, may_respond
             finally:

@@ -197,7 +197,11 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         while True:
             found = self._select_instances(request)
             state = completeness.assess_list(
-                engine, request.service, lambda one: tags <= set(one.tags), include_unhealthy=request.include_unhealthy
+                engine,
+                self._node.driver.now(),
+                request.service,
+                lambda one: tags <= set(one.tags),
+                include_unhealthy=request.include_unhealthy,
             )
             if found or not state.returning:
                 break
@@ -248,6 +252,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         found, token = await self._node.list_page(f"service {request.service}", request, items, records)
         state = completeness.assess_list(
             self._node.engine,
+            self._node.driver.now(),
             request.service,
             lambda one: matches_service(readable, one.service),
             include_unhealthy=True,

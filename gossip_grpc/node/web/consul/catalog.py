@@ -116,7 +116,8 @@ def _query_instances(request: ConsulRequest, service: str, describe: _Describe) 
 
 
 def _has_returning_instances(request: ConsulRequest, service: str, tags: frozenset[str]) -> bool:
-    return assess_list(request.node.engine, service, lambda one: tags.issubset(one.tags)).returning > 0
+    node = request.node
+    return assess_list(node.engine, node.driver.now(), service, lambda one: tags.issubset(one.tags)).returning > 0
 
 
 def _describe_nodes(request: ConsulRequest, found: list[Instance]) -> dict[str, Document]:
