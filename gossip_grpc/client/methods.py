@@ -17,6 +17,7 @@ from gossip_grpc.client.runners import (
     iter_pages,
     iter_pages_async,
 )
+from gossip_grpc.client.streaming.read_buffer import Buffering
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 from gossip_grpc.client.streaming.service_watches import AsyncServiceWatch, ServiceWatch
 from gossip_grpc.errors import KeyNotFoundError
@@ -80,7 +81,7 @@ def listing_method[**P, T](operation: Callable[P, Listing[T]]) -> Callable[Conca
     def method(self: CallRunner, /, *args: P.args, **kwargs: P.kwargs) -> ResultStream[T]:
         # Build the call outside the generator, so that invalid arguments raise here and not at the first item.
         return ResultStream(
-            iter_pages(self, _build_call(method, operation, args, kwargs)), CancelToken(), is_listing=True
+            iter_pages(self, _build_call(method, operation, args, kwargs)), CancelToken(), Buffering.PAGES
         )
 
     return method
@@ -92,7 +93,7 @@ def async_listing_method[**P, T](
 
     @_copy_signature(operation)
     def method(self: AsyncCallRunner, /, *args: P.args, **kwargs: P.kwargs) -> AsyncResultStream[T]:
-        return AsyncResultStream(iter_pages_async(self, _build_call(method, operation, args, kwargs)), is_listing=True)
+        return AsyncResultStream(iter_pages_async(self, _build_call(method, operation, args, kwargs)), Buffering.PAGES)
 
     return method
 

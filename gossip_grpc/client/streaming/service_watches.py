@@ -9,6 +9,7 @@ from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import CancelToken
 from gossip_grpc.client.operations.instance_lists import current_list, seconds_until_expiry
 from gossip_grpc.client.results import InstanceList
+from gossip_grpc.client.streaming.read_buffer import Buffering
 from gossip_grpc.client.streaming.readers import AsyncResultStream, ResultStream
 
 CATCH_UP_PAUSE, MAX_CATCH_UP_PAUSES = 0.02, 25
@@ -46,8 +47,7 @@ class ServiceWatch(ResultStream[InstanceList]):
     """Yields the current instances of a service whenever they differ from those that the reader has."""
 
     def __init__(self, source: Generator[Iterable[InstanceList]], ending: CancelToken) -> None:
-        super().__init__(source, ending)
-        self._buffer.keep_only_latest()
+        super().__init__(source, ending, Buffering.LATEST)
         self._last = InstanceList()
 
     def read(self, timeout: float | None = None) -> InstanceList:
@@ -61,21 +61,23 @@ class ServiceWatch(ResultStream[InstanceList]):
         self._last = current_list(found)
         return self._last
 
+    def __next__(self) -> InstanceList:
+        return self._read_next()  # a buffered list may have expired
+
 
 class AsyncServiceWatch(AsyncResultStream[InstanceList]):
     """The asyncio form of `ServiceWatch`."""
 
     def __init__(self, source: AsyncGenerator[Iterable[InstanceList]]) -> None:
-        super().__init__(source)
-        self._buffer.keep_only_latest()
+        super().__init__(source, Buffering.LATEST)
         self._last = InstanceList()
-        self._returned_at = math.inf
+        self._returned_at: float | None = None  # None once the next read has begun
 
     async def read(self, timeout: float | None = None) -> InstanceList:  # noqa: ASYNC109  as in the base class
         """Return the next list; see `AsyncResultStream.read`."""
         read, found = _Read(self._last, timeout), None
-        if time.monotonic() - self._returned_at > CATCH_UP_PAUSE:
-            self._returned_at = math.inf  # only once, or a reader that cancels each read early would never get a list
+        if self._returned_at is not None and time.monotonic() - self._returned_at > CATCH_UP_PAUSE:
+            self._returned_at = None  # only once, or a reader that cancels each read early would never get a list
             await self._catch_up(read)
         while found is None:
             try:
@@ -84,6 +86,9 @@ class AsyncServiceWatch(AsyncResultStream[InstanceList]):
                 found = read.on_timeout(error)
         self._last, self._returned_at = current_list(found), time.monotonic()
         return self._last
+
+    async def __anext__(self) -> InstanceList:
+        return await self._read_next()  # a buffered list may have expired
 
     async def _catch_up(self, read: _Read) -> None:
         for _ in range(MAX_CATCH_UP_PAUSES):
