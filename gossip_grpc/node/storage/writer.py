@@ -176,8 +176,11 @@ class Commit:
         self.wall_offset, self.ticket, self.received_events = wall_offset, ticket, changes.received_events
 
     def _limit_runs(self) -> None:
-        """A run keeps its values after they have expired, so a failing disk would keep all values that pass."""
-        if self.run_bytes <= MAX_RUN_BYTES:
+        """A run keeps its values after they have ended, so a failing disk would keep all values that pass.
+
+        While none can have ended, as in a join, they are all in the store too. Single rows would slow that by a third.
+        """
+        if self.run_bytes <= MAX_RUN_BYTES or not (self.removed or any(run.timer_ends for run in self.runs)):
             return
         for records, timer_ends in self.runs:
             self.bulk_rows -= len(records)

@@ -2,6 +2,8 @@
 
 import tracemalloc
 
+import pytest
+
 from gossip_grpc import Node
 from gossip_grpc.core.model.changes import Area, KeyRun, StoredRecord
 from gossip_grpc.core.model.records import Kind, Lease, Record
@@ -46,6 +48,18 @@ def test_a_commit_that_waits_for_the_disk_keeps_no_expired_values():
         waiting.merge(later)
     assert sum(len(run.records) for run in waiting.runs) + len(waiting.stored) < 10
     assert all(entry.timer_end == 7.0 for entry in waiting.stored.values())
+
+
+@pytest.mark.parametrize(("removed", "runs"), [([], 20), ([(A, 1)], 2)], ids=["join", "overwritten"])
+def test_plain_values_stay_in_their_runs_until_one_may_have_been_replaced(removed, runs):
+    store, waiting = Store(A), writer.Commit()
+    store.track_disk_changes()
+    store.write(Kind.REGISTER, "k", "v", 0.0)
+    nothing = store.take_changes()._replace(stored=[], removed=removed)
+    for number in range(2, 22):
+        record = Record(Kind.REGISTER, f"k{number}", A, number, 1, bytes(MIB))
+        waiting.add(nothing._replace(runs=[KeyRun([record])]), 0.0, number)
+    assert len(waiting.runs) == runs
 
 
 async def test_a_node_whose_disk_is_too_far_behind_takes_no_more_rumors(tmp_path, monkeypatch):
