@@ -58,9 +58,10 @@ async def test_a_lone_read_is_counted_and_needs_neither_a_timer_nor_an_iteration
     assert (entry.calls, entry.flow.seconds, entry.lanes) == (1, pytest.approx(READ_SECONDS), {})
 
 
-@pytest.mark.parametrize(("gap", "lone_reads"), [(60, 2), (-1, 3)], ids=["soon", "later"])
-async def test_a_read_soon_after_a_call_of_another_connection_is_batched(node, client, monkeypatch, gap, lone_reads):
-    monkeypatch.setattr(dispatch, "LONE_GAP", gap)
+@pytest.mark.parametrize(("gap", "lone_reads"), [(60, 1), (-1, 3)], ids=["soon", "later"])
+async def test_reads_are_batched_once_two_connections_have_called_together(node, client, monkeypatch, gap, lone_reads):
+    monkeypatch.setattr(dispatch, "CROWDED_GAP", gap)
+    monkeypatch.setattr(dispatch, "CROWDED_PERIOD", 60)
     with patch.object(dispatch, "_serve_lone_read", side_effect=dispatch._serve_lone_read) as serve:  # noqa: SLF001  only its cost differs
         async with connect(node.client_address) as other:
             for caller, stream_id in (client, 1), (other, 1), (other, 3):

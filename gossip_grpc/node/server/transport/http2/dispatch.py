@@ -46,8 +46,8 @@ REQUEST_WAIT = 0.01
 Some clients write the headers and the request separately.
 """
 
-LONE_GAP = 0.0005
-"""Seconds within which a read is not lone after another connection's call.
+CROWDED_GAP, CROWDED_PERIOD = 0.0005, 0.01
+"""If two connections call within this many seconds, no read counts as lone for this many.
 
 Among many, a read costs half as much in a batch, and an immediate response would wake its client for each one.
 """
@@ -77,7 +77,8 @@ class Dispatcher:
         self.catch_ups: Deadlines[Callable[[], None]] = Deadlines(lambda end_catch_up: end_catch_up())
         self._batches: dict[BatchKey, _ClientBatch] = {}
         self._commits = CommitWaits()
-        self._last_peer, self._last_call_at = "", -inf
+        self._last_peer = ""
+        self._last_call_at = self._crowded_until = -inf
 
     def find_route(self, head: RequestHead) -> Route:
         route = Route(head)
@@ -100,9 +101,14 @@ class Dispatcher:
             self._start_handler(stream)
         elif now < route.admitted_until or self._admit_route(stream, handlers, clients, now):
             own, shared = route.keys
-            is_lone = own.peer == self._last_peer or now > self._last_call_at + LONE_GAP
+            if own.peer != self._last_peer and now < self._last_call_at + CROWDED_GAP:
+                self._crowded_until = now + CROWDED_PERIOD
             self._last_peer, self._last_call_at = own.peer, now
-            if is_lone and route.is_read and clients.can_start_now(own.client, (own.peer, own.method)):
+            if (
+                now >= self._crowded_until
+                and route.is_read
+                and clients.can_start_now(own.client, (own.peer, own.method))
+            ):
                 self._start_handler(stream, _serve_lone_read, is_eager=True)
                 return
             if (batch := self._batches.get(own)) is None:
