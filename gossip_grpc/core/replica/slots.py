@@ -185,6 +185,24 @@ class SlotTable:
         self.logs.discard(old)
         return True
 
+    def try_delete(self, old: Record, tombstone: Record, now: float) -> bool:
+        """Like `try_overwrite`, for the delete of a plain value whose slot retains nothing else."""
+        superseded, key = self.superseded, old.slot
+        is_simple = is_plain(old) and old.lineage is tombstone.lineage is None and tombstone.clock > old.clock
+        if not is_simple or (old.kind, key) in superseded.records or tombstone.dot in superseded.tombstones:
+            return False
+        superseded.tombstones.keep(tombstone, now)
+        superseded.keep_if_needed(old, tombstone, now)
+        self.by_kind[old.kind][key] = tombstone
+        self.changes.extend((tombstone, old))
+        self.usage.count_delete(old, tombstone)
+        self._live -= 1
+        self._fingerprint -= fingerprint(old)
+        self.logs.add(tombstone)
+        self.logs.discard(old)
+        self.registers.on_slot_change(old, tombstone, tombstone, now)
+        return True
+
     def merge_shares(self, carrier: Record, batch: ShareBatch) -> None:
         """Put shares of a window into their table. `carrier` is the record in which they arrived."""
         timer_end = self._new_timer_end(carrier, (batch.length + batch.keep) / 1000)

@@ -181,6 +181,18 @@ class Usage:
             self._totals[DataType.KEYS].value_bytes += growth
             self.value_bytes += growth
 
+    def count_delete(self, old: Record, tombstone: Record) -> None:
+        """Count a tombstone that replaces a plain value, faster than `count`. Neither may have a lineage."""
+        if old.slot.startswith(RESERVED_PREFIX):  # the tombstone has another data type
+            self.count(old, -1)
+            self.count(tombstone, 1)
+            return
+        totals, size = self._totals[_KEYS], value_bytes_of(old.kind, old.slot, old.content)
+        totals.extra_bytes += _TOMBSTONE_BYTES
+        self._other_bytes += _TOMBSTONE_BYTES
+        totals.value_bytes -= size
+        self.value_bytes -= size
+
     def weight(self, data_type: DataType) -> int:
         """How much of `max_records` one data type uses."""
         totals = self._totals[data_type]

@@ -1,16 +1,18 @@
-"""The store's shortcut for overwrites leaves the same state, and notifies watchers alike, as the general path."""
+"""The store's shortcuts for overwrites and deletes give the same state and notifications as the general path."""
 
 import random
 from typing import Any
 
 import pytest
 
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Deletion, Kind, Lease, Origin, Record, Window, WindowSums
 from gossip_grpc.core.replica import slots
 from gossip_grpc.core.replica.store import Store
 
 ORIGINS = Origin("a", 1), Origin("b", 1)
 WINDOW = Window("w", 1_000, 0)
+KEYS = "k", "l", f"{RESERVED_PREFIX}m"
 
 
 def make_records(rng: random.Random) -> list[Record]:
@@ -19,7 +21,7 @@ def make_records(rng: random.Random) -> list[Record]:
     for sequence in range(1, 150):
         origin, sums = rng.choice(ORIGINS), (sequence + rng.randrange(8), sequence // 2)
         writes: list[tuple[Kind, Any, Any]] = [
-            (Kind.REGISTER, rng.choice("kl"), rng.choice(["v", "w", "longer", b"\xff", None, Lease("v", 10**6)])),
+            (Kind.REGISTER, rng.choice(KEYS), rng.choice(["v", "w", "longer", b"\xff", None, Lease("v", 10**6)])),
             (Kind.COUNTER_SHARE, ("c", origin), sums),
             (Kind.COUNTER_SHARE, (WINDOW, origin), WindowSums(*sums, rng.choice([0, 5_000]))),
             (Kind.COUNTER_RESET, ("c", origin), rng.choice([sums, Deletion(*sums)])),
@@ -33,7 +35,13 @@ def observe(store: Store) -> list[object]:
     counters = [store.counters.value(key) for key in ("c", WINDOW)]
     window = store.windows.timer_end(WINDOW), store.windows.keep_milliseconds(WINDOW)
     delta = store.delta(Store(ORIGINS[0]).digest())
-    sizes = store.size, store.usage.by_type()
+    sizes = (
+        store.size,
+        store.usage.by_type(),
+        store.usage.memory_bytes,
+        dict(store.tombstones),
+        [*store.registers.keys.after()],
+    )
     return [store.fingerprint, counters, window, sizes, delta.records, delta.superseded, store.changes.take_updates()]
 
 
@@ -42,12 +50,16 @@ def test_the_shortcut_and_the_general_path_agree(seed: int, monkeypatch: pytest.
     monkeypatch.setattr(slots, "MAX_UNHASHED_SHARES", 2)
     rng = random.Random(seed)
     fast, general = Store(Origin("z", 1)), Store(Origin("z", 1))
-    monkeypatch.setattr(general._slots, "try_overwrite", lambda *_: False)  # noqa: SLF001
+    for shortcut in ("try_overwrite", "try_delete"):
+        monkeypatch.setattr(general._slots, shortcut, lambda *_: False)  # noqa: SLF001
     for store in (fast, general):
         store.changes.set_watched(on=bool(seed % 2))
     for now, record in enumerate(make_records(rng)):
         for store in (fast, general):
             store.merge([record], now, time_left={record.dot: 0.5} if now % 3 else {})
+        if rng.random() < 0.1:  # settled writes leave no superseded records, which would rule out the shortcuts
+            for store in (fast, general):
+                store.learn_context(dict.fromkeys(ORIGINS, record.sequence))
         if rng.random() < 0.2:
             assert observe(fast) == observe(general)
     assert observe(fast) == observe(general)
