@@ -13,7 +13,6 @@ from typing import Any, cast
 from google.protobuf.duration_pb2 import Duration
 from google.protobuf.message import Message
 
-from gossip_grpc.client.results import Durability
 from gossip_grpc.common.arguments import MAX_WAIT_SECONDS as MAX_WAIT_SECONDS
 from gossip_grpc.common.arguments import check_flag as check_flag
 from gossip_grpc.common.arguments import check_integer as check_integer
@@ -27,8 +26,8 @@ MIN_TTL = 0.001
 """The shortest TTL in seconds. Rounding to milliseconds would hide a shorter one from the node."""
 
 _DURABILITIES: dict[str, common_pb2.Durability.ValueType] = {
-    Durability.MEMORY: common_pb2.DURABILITY_MEMORY,
-    Durability.DISK: common_pb2.DURABILITY_DISK,
+    "memory": common_pb2.DURABILITY_MEMORY,
+    "disk": common_pb2.DURABILITY_DISK,
 }
 
 

@@ -52,6 +52,19 @@ async def test_getting_a_key_loads_nothing_that_only_a_failure_or_a_long_lived_c
     assert (value, done.stderr) == ("value", "")
     unused = "client.transport.failures", "client.transport.chooser", "process.security.sources"
     assert not {"grpc_status", "google.protobuf.text_format", *(f"gossip_grpc.{name}" for name in unused)} & {*modules}
+    assert "asyncio.events" not in modules
+
+
+async def test_a_command_can_still_use_asyncio_after_grpc_has_imported_it() -> None:
+    program = (
+        "import gossip_grpc.cli as cli; cli._import_lazily()\n"
+        "import asyncio, grpc\n"
+        "grpc.insecure_channel('127.0.0.1:1').close()\n"
+        "async def main(): await grpc.aio.insecure_channel('127.0.0.1:1').close()\n"
+        "asyncio.run(main())"
+    )
+    done = await run_python("-c", program)
+    assert (done.returncode, done.stderr) == (0, "")
 
 
 async def test_a_command_that_runs_until_it_is_stopped_leaves_no_import_for_later() -> None:

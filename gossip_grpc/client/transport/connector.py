@@ -22,12 +22,14 @@ from gossip_grpc.process.security.sources import check_token
 CREDENTIALS_POLL_INTERVAL = 2.0
 """Seconds between checks for a changed key, certificate or token file. Each routine check of the monitor makes one."""
 
+type _OptionalCredentials = Credentials | None  # a named tuple evaluates its annotations, which would import the class
+
 
 class DialSettings(NamedTuple):
     """The settings of a connection that can change while a client runs. The pool then replaces the connection."""
 
     token: str
-    credentials: Credentials | None
+    credentials: _OptionalCredentials
     resolved: str
 
     def has_identity(self, other: DialSettings) -> bool:
