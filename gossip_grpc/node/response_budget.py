@@ -67,7 +67,8 @@ class ResponseBudget:
         if not size:
             return 2 * self._lanes[call.lane] <= MAX_RESPONSE_BYTES
         headroom = min(HEADROOM_FACTOR * size, MAX_RESPONSE_BYTES // 2)
-        return self.used + self._lanes[call.lane] + headroom <= MAX_RESPONSE_BYTES * (1 - UNARY_SHARE * call.is_stream)
+        share = 1 - UNARY_SHARE if call.is_stream else 1
+        return self.used + self._lanes[call.lane] + headroom <= MAX_RESPONSE_BYTES * share
 
     def add_bytes(self, lane: Hashable, size: int) -> None:
         """Count bytes whether or not there is room, or release them with a negative size."""

@@ -126,7 +126,9 @@ class StreamMoves:
         move = StreamMove(cause, time.monotonic() + PLANNED_MOVE_TIMEOUT, keeps_pinned=keeps_pinned)
         streams = [one for one in self._pool.movable_streams() if one.connection is old and not one.stream.is_pinned]
         registrations = [one for one in streams if one.stream.on_overlap is not None and not one.has_duplicate]
-        watches = [one for one in streams if one.stream.on_overlap is None][: MAX_TRIAL_WATCHES * tries_watches]
+        watches = [one for one in streams if one.stream.on_overlap is None][
+            : (MAX_TRIAL_WATCHES if tries_watches else 0)
+        ]
         # Watches come first, because their trial changes nothing.
         if self._try_streams(watches, partial(self._try_watch, new)) and self._try_streams(
             registrations, partial(self._open_duplicate, new, move, node_id=node_id)

@@ -71,8 +71,8 @@ class WantedCopies(NamedTuple):
     def describe(self) -> str:
         """Describe the members for an error message."""
         members = "1 other member" if self.nodes == 1 else f"{self.nodes} other members"
-        place = f" in the zone {self.zone}" * bool(self.zone) + " at another site" * self.other_site
-        return members + " with a disk" * (self.durability is Durability.DISK) + place
+        place = (f" in the zone {self.zone}" if self.zone else "") + (" at another site" if self.other_site else "")
+        return members + (" with a disk" if self.durability is Durability.DISK else "") + place
 
 
 class Copy(NamedTuple):
@@ -185,7 +185,7 @@ class CopyWait:
             self._widenings += 1
         self.wake_at = min(self._deadline, self._widen_at)
         earlier, self.queries = self.queries, {}
-        for name in [self._node_id] * self._needs_commit + self._chosen:
+        for name in ([self._node_id] if self._needs_commit else []) + self._chosen:
             retry_at, _ = self._retries.get(name, (now, 0))
             if retry_at > now:
                 self.wake_at = min(self.wake_at, retry_at)

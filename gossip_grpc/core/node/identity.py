@@ -199,7 +199,7 @@ class Seniority:
         """Return the seniority of a node that has been in sync for this long."""
         if now < self._unchecked_until:
             return -2 * SENIORITY_MARGIN
-        return in_sync_seconds + TAKEOVER_SENIORITY * (is_in_sync and now < self._takeover_until)
+        return in_sync_seconds + (TAKEOVER_SENIORITY if is_in_sync and now < self._takeover_until else 0)
 
 
 def wins_id_conflict(own: float, rival: float | None, isolation_timeout: float) -> bool:

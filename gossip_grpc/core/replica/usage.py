@@ -161,7 +161,7 @@ class Usage:
         """Count many new keys whose values take `size` bytes in all, faster than `count`."""
         totals = self._totals[DataType.KEYS]
         totals.records += len(records)
-        overhead = _RECORD_OVERHEAD[DataType.KEYS] + has_ttl * _TTL_BYTES[Kind.REGISTER]
+        overhead = _RECORD_OVERHEAD[DataType.KEYS] + (_TTL_BYTES[Kind.REGISTER] if has_ttl else 0)
         keys = [record.slot for record in records]
         joined = "".join(keys)
         extra = len(records) * overhead + (len(joined) if joined.isascii() else sum(map(_text_bytes, keys)))
@@ -223,7 +223,7 @@ class Usage:
 
 def estimate_key_bytes(key: str, *, has_ttl: bool) -> int:
     """The memory that a key takes besides its value."""
-    return _text_bytes(key) + _RECORD_OVERHEAD[DataType.KEYS] + has_ttl * _TTL_BYTES[Kind.REGISTER]
+    return _text_bytes(key) + _RECORD_OVERHEAD[DataType.KEYS] + (_TTL_BYTES[Kind.REGISTER] if has_ttl else 0)
 
 
 def _text_bytes(text: str) -> int:

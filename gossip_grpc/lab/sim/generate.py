@@ -428,7 +428,7 @@ class _ScheduleGenerator:
         self.add_line(f"agree {agree:g}s")
         self.now += agree
         if self.reap_after or self.has_services:
-            self.now += self.reap_after + max(MEMBERSHIP_GRACE, self.has_services * SERVICE_GRACE)
+            self.now += self.reap_after + max(MEMBERSHIP_GRACE, SERVICE_GRACE if self.has_services else 0)
             self.add_line("check")
         if self.retention < 3600 and self.rng.random() < 0.2:
             self.now += 2.5 * self.retention + 60 * (LONG_SCHEDULE_FACTOR if self.long else 1)

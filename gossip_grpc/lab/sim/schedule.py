@@ -794,13 +794,19 @@ def _read_hold(parser: _ScenarioParser) -> _Read:
 
 def _write_hold(action: Action) -> Iterable[str]:
     name, seconds, limit, option = action.args
-    words = [*action.nodes, name, spelling.write_duration(seconds), *["limit", str(limit)] * (limit != 1), option]
+    words = [
+        *action.nodes,
+        name,
+        spelling.write_duration(seconds),
+        *(["limit", str(limit)] if limit != 1 else []),
+        option,
+    ]
     return filter(None, words)
 
 
 def _write_conditional(action: Action) -> Iterable[str]:
     is_required, *keys = action.args
-    return *action.nodes, *keys, *["required"] * is_required
+    return *action.nodes, *keys, *(["required"] if is_required else [])
 
 
 def _read_agree(parser: _ScenarioParser) -> _Read:
@@ -958,12 +964,19 @@ def format(schedule: Schedule) -> str:  # noqa: A001 - the counterpart of parse
         lists = [" ".join([word, *nodes]) for word, name in _SITE_LISTS.items() if (nodes := getattr(site, name))]
         lines.append(
             " ".join(
-                ["site", site.name, *site.nodes, *["private"] * site.is_private, *[NON_VOTER] * site.is_branch, *lists]
+                [
+                    "site",
+                    site.name,
+                    *site.nodes,
+                    *(["private"] if site.is_private else []),
+                    *([NON_VOTER] if site.is_branch else []),
+                    *lists,
+                ]
             )
         )
     for here, there, is_one_way, quality in schedule.paths:
         options = _format_options(quality, LinkQuality(), _PATH_OPTIONS)
-        lines.append(" ".join(["path", here, *[">"] * is_one_way, there, *options]))
+        lines.append(" ".join(["path", here, *([">"] if is_one_way else []), there, *options]))
     for every, until, action in schedule.repeats:
         span = f"from {spelling.write_duration(action.time)} to {spelling.write_duration(until)}"
         lines.append(f"every {spelling.write_duration(every)} {span} {format_action(action)}")

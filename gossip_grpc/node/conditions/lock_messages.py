@@ -85,7 +85,7 @@ def _check_holder(holder: str) -> str:
 
 
 def _describe_client(author: Author) -> str:
-    name = author.name or "a client" * bool(author.credential or author.host)
+    name = author.name or ("a client" if author.credential or author.host else "")
     parts = name, author.credential and f"as {author.credential}", author.host and f"from {author.host}"
     return " ".join(" ".join(parts).split())[:MAX_CLIENT_LENGTH]
 

@@ -86,7 +86,8 @@ class CopyRequests:
             with suppress(LocalError):
                 return await self._commit_store()
             return Durability.UNSPECIFIED
-        name, clock = CONFIRM_ON_DISK if query.on_disk else CONFIRM_IN_MEMORY, HANDOVER_CLOCK * query.is_handover
+        name = CONFIRM_ON_DISK if query.on_disk else CONFIRM_IN_MEMORY
+        clock = HANDOVER_CLOCK if query.is_handover else 0
         parts = (self._ask(query.member, name, part._replace(clock=clock)) for part in _split_session(query.writes))
         answers = await asyncio.gather(*parts)
         if missed := tuple(events for answer in answers for events in _decode_missed(answer or b"")):

@@ -91,7 +91,9 @@ def encode_response(query: Message, reply: Reply, *, tcp: bool) -> bytes:
     """Serialize as much of a reply as fits. Missing additional records are no truncation: resolvers can query them."""
     max_bytes = MAX_TCP_BYTES if tcp else min(max(query.payload, DEFAULT_UDP_BYTES), MAX_EDNS_BYTES)
     code_flags, edns_flags = dns.rcode.to_flags(reply.code)
-    flags = _RESPONSE | int(query.flags) & _ECHOED_FLAGS | code_flags | _AUTHORITATIVE * reply.is_authoritative
+    flags = _RESPONSE | int(query.flags) & _ECHOED_FLAGS | code_flags
+    if reply.is_authoritative:
+        flags |= _AUTHORITATIVE
     opt = b"" if query.opt is None else _encode_opt(edns_flags | query.ednsflags & _DNSSEC_OK)
     renderer = Renderer(query.id, flags, max_bytes - len(opt))
     for question in query.question[:1]:

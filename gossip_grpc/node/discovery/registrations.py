@@ -293,7 +293,7 @@ class Registrations:
         """Return the clock that the node's next write would have."""
         clock = self._store.clock
         unix_time = now + self._store.wall_offset + clock.wall_correction
-        return max(clock.time + 1, int(unix_time * TICKS_PER_SECOND) * clock.uses_wall_time)
+        return max(clock.time + 1, int(unix_time * TICKS_PER_SECOND) if clock.uses_wall_time else 0)
 
     def _is_repetition(self, held: LocalInstance, claim: InstanceClaim) -> bool:
         """Whether a call only repeats its holder's last one at any node, and so needs neither a stamp nor a write."""

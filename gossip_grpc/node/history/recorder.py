@@ -236,7 +236,7 @@ class HistoryRecorder:
         for record in scanned:
             if record.clock >= min_clock and self._is_kept(record.slot):
                 written.append(record)
-                size += len(value_of(record) or "") * selection.with_values
+                size += len(value_of(record) or "") if selection.with_values else 0
                 if len(written) == selection.limit or size > selection.max_bytes:
                     return written, record.slot
         return written, scanned[-1].slot if len(scanned) == MAX_SCANNED_KEYS else ""

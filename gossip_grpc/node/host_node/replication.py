@@ -244,7 +244,7 @@ class TableReplicator(asyncio.DatagramProtocol):
                         self._problem = "the node is full; raise the option max_records"
                     elif is_writable:
                         missing += max(unsent, 0)
-                        amounts += [(name, one, length * sliding) for one in (missing, min(unsent, 0)) if one]
+                        amounts += [(name, one, (length if sliding else 0)) for one in (missing, min(unsent, 0)) if one]
                         unsent = 0
                 if (new := HitRow(total, unsent, stored + missing, row.quota, sliding)) != row:
                     changed.append((name, new))

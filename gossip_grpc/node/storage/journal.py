@@ -542,7 +542,7 @@ def estimate_delete_bytes(key_bytes: int, value_bytes: int) -> int:
 
     def count_table_bytes(row_bytes: int) -> int:
         pages, rest = divmod(row_bytes + 30, _PAGE_BYTES - 4)  # SQLite spills whole pages, and never splits the rest
-        both_rows = max(rest, _PAGE_BYTES // 8 * bool(pages)) + key_bytes + 120
+        both_rows = max(rest, _PAGE_BYTES // 8 if pages else 0) + key_bytes + 120
         per_page = _PAGE_BYTES // both_rows
         return pages * _PAGE_BYTES + (_PAGE_BYTES // per_page if per_page else 2 * _PAGE_BYTES)
 

@@ -136,7 +136,8 @@ def _open_peer_port_problems(values: Mapping[str, Any], source: Callable[[str], 
     if is_secured or values.get("insecure") != "off" or not (listen and addresses.parse(listen).is_loopback):
         return  # `_exposure_problem` reports an open port on any other address
     guards = [name for name in ("access_file", "client_tls_ca") if values.get(name)]
-    guards += ["client_listen"] * addresses.is_socket(values.get("client_listen", ""))
+    if addresses.is_socket(values.get("client_listen", "")):
+        guards.append("client_listen")
     for name in guards[:1]:
         yield (
             f"{name} ({source(name)}): {format_value(values[name])} restricts the clients, but any local process can "

@@ -274,7 +274,7 @@ class NameList:
         names = [name for text in texts for name in parsing.split_list(_require_string(text))]
         for number, name in enumerate(names):
             if not is_name(name):
-                raise ValueError(f"{format_value(name)} is {'an address, and ' * (':' in name)}not a node ID")
+                raise ValueError(f"{format_value(name)} is {'an address, and ' if ':' in name else ''}not a node ID")
             if name in names[:number]:
                 raise ValueError(f"{format_value(name)} is listed twice")
         return tuple(names)

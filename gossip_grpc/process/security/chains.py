@@ -73,7 +73,8 @@ def list_signers(issued: x509.Certificate, candidates: Sequence[x509.Certificate
     named = []
     for each in candidates:
         with suppress(*UNREADABLE):
-            named += [each] * (each.subject == issued.issuer)
+            if each.subject == issued.issuer:
+                named.append(each)
     return [each for each in named if _has_signed(each, issued)] or [
         each for each in candidates if _has_signed(each, issued)
     ]

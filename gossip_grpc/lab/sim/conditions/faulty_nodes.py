@@ -266,7 +266,7 @@ class FaultGenerator(ScheduleBuilder):
         """One random fault of a single node or link."""
         faults: list[Callable[[], None]] = [self.add_partition] * 3 + [self.add_stall, self.add_crash] * 2
         faults += [self.add_failing_disk, lambda: self.add_wrong_clock((5, -5, 3, 3600))]
-        self.rng.choice(faults + [self.add_data_loss] * 2 * may_lose_data)()
+        self.rng.choice(faults + ([self.add_data_loss] * 2 if may_lose_data else []))()
 
     def add_overlapping_faults(self) -> None:
         """Several faults, of which each may begin before the previous one has ended."""
@@ -321,7 +321,7 @@ class FaultGenerator(ScheduleBuilder):
         """Return the episodes, each as often as its weight."""
         episodes: list[Callable[[], None]] = [self.add_overlapping_faults] * 4 + [self.add_duel] * 4
         episodes += [self.add_lagging_voter, self.add_restart, self.add_data_loss, self.add_empty_voter]
-        episodes += [*[self.add_growth] * 4, self.add_split_growth] * (self.count == 3)
+        episodes += [*[self.add_growth] * 4, self.add_split_growth] if self.count == 3 else []
         episodes += [self.add_shutdown, self.add_worker, self.add_flapping] * 2 + [self.add_flapping] * 2
         return [
             *episodes,

@@ -54,7 +54,7 @@ class _Generator:
             self.add(f"{rng.choice(['write-event', 'write-event', 'write'])} {node} {rng.choice(CLIENTS)}", 100)
         self.now += 75_000 if fate == "expiry" else 1000
         if fate == "crash":
-            self.add(f"crash {node}{' disk' * (node in self.disks)}")
+            self.add(f"crash {node}{' disk' if node in self.disks else ''}")
             self.add(f"restart {node}", 10)
         self.add("heal", 20)
         self.now += rng.choice([100, 3000, 15_000])
@@ -76,7 +76,7 @@ class _Generator:
 
     def add_crash(self, node: str = "") -> None:
         node = node or self.rng.choice(self.nodes)
-        self.add(f"crash {node}{' disk' * (node in self.disks and self.rng.random() < 0.75)}")
+        self.add(f"crash {node}{' disk' if node in self.disks and self.rng.random() < 0.75 else ''}")
         self.add(f"restart {node}", self.rng.choice([10, 1000, 1000, 15_000]))
 
     def add_partition(self, node: str = "") -> None:

@@ -22,7 +22,7 @@ class _Generator:
         self.now += then_wait
 
     def add_stop(self, node: str, *, keeps_disk: bool) -> None:
-        self.add(f"{self.rng.choice(['crash', 'leave'])} {node}{' disk' * keeps_disk}", 5)
+        self.add(f"{self.rng.choice(['crash', 'leave'])} {node}{' disk' if keeps_disk else ''}", 5)
 
     def add_writes(self) -> None:
         for node in self.ours + self.theirs:

@@ -190,9 +190,9 @@ class SiteChecks:
         callers = [other for other in witnesses if network.can_dial(other, name)]
         # Only a node that can dial the host can tell a crash from a hang.
         if not callers or len(callers) == 1 < len(witnesses):
-            return UNDIALABLE_HANG_SECONDS + LONE_WITNESS_SECONDS * (len(witnesses) < 2)
+            return UNDIALABLE_HANG_SECONDS + (LONE_WITNESS_SECONDS if len(witnesses) < 2 else 0)
         if action.verb == "pause" or len(callers) < 2:
-            return HANG_SECONDS + LONE_WITNESS_SECONDS * (len(witnesses) < 2)
+            return HANG_SECONDS + (LONE_WITNESS_SECONDS if len(witnesses) < 2 else 0)
         if not network.cuts:
             return KILL_SECONDS
         # At a small site, the second monitor is the other end of a bridge, which may be unable to dial.

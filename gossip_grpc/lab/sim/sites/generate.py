@@ -65,7 +65,8 @@ class _SiteScheduleGenerator:
         head = [title, f"cluster {self.node_count} profile=wan{rng.choice(['', ' start=cold', ' start=cold'])}"]
         options = {site: self.choose_site_option(site) for site in self.sites}
         paths = [
-            f"path {one} {'> ' * is_one_way}{other} {self.choose_quality()}" for one, is_one_way, other in self.paths
+            f"path {one} {'> ' if is_one_way else ''}{other} {self.choose_quality()}"
+            for one, is_one_way, other in self.paths
         ]
         episodes: list[Callable[[], None]] = [
             *(self.add_crash, self.add_crash, self.add_host_failure, self.add_hang, self.add_leave, self.add_join),

@@ -21,7 +21,7 @@ def describe_lost_majority(engine: Engine) -> str:
     absent = engine.view.quorum.list_absent_voters()
     if not absent:
         return "has no majority, because no running member is a voter; start a node with voter = on"
-    names = ", ".join(absent[:MAX_NAMED_VOTERS]) + ", ..." * (len(absent) > MAX_NAMED_VOTERS)
+    names = ", ".join(absent[:MAX_NAMED_VOTERS]) + (", ..." if len(absent) > MAX_NAMED_VOTERS else "")
     own = engine.view.membership.own_member()
     # After a long outage, a branch has reaped the voters, and no longer knows their site.
     if (own is not None and is_branch(own)) or all(map(engine.view.membership.is_remote, absent)):
@@ -39,7 +39,7 @@ def describe_lost_votes(engine: Engine) -> str:
     rules = engine.conditions.rules
     if not (engine.ready and rules.voters.clock and (missing := rules.list_missing_voters())):
         return ""
-    names = ", ".join(missing[:MAX_NAMED_VOTERS]) + ", ..." * (len(missing) > MAX_NAMED_VOTERS)
+    names = ", ".join(missing[:MAX_NAMED_VOTERS]) + (", ..." if len(missing) > MAX_NAMED_VOTERS else "")
     return f"rejects conditional writes, because its site lacks the votes of {names}; see `gossip-grpc status`"
 
 

@@ -80,7 +80,7 @@ class Identity(NamedTuple):
     credential: Credential
 
     def __str__(self) -> str:
-        about = [f"at {self.host}" * bool(self.host), f"as {self.credential.name}" * bool(self.credential.name)]
+        about = [f"at {self.host}" if self.host else "", f"as {self.credential.name}" if self.credential.name else ""]
         return " ".join(filter(None, [repr(self.name or self.library or "unnamed"), *about]))
 
 

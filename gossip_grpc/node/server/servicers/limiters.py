@@ -167,7 +167,7 @@ class LimiterCalls:
             known = self._store.windows.table(rule.length, name.number).totals
             discarded = set([key for key in amounts if key not in known][max(writes.free_records, 0) :])
             amounts = {key: amount for key, amount in amounts.items() if key not in discarded}
-        writes.add_accepted((rule.length, name.number, rule.length * rule.sliding), amounts, now)
+        writes.add_accepted((rule.length, name.number, (rule.length if rule.sliding else 0)), amounts, now)
 
     def _read_totals(self, name: PoolId, keys: dict[str, int], *, ago: int, default: int) -> list[int]:
         get = self._store.windows.table(name.rule.length, name.number - ago).totals.get
