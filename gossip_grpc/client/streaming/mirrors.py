@@ -56,7 +56,7 @@ type CachePath = str | os.PathLike[str] | None
 type _WatchItem = KeyValueEvent | SnapshotChunk
 
 
-_NO_DEFAULT: Any = object()
+_NO_DEFAULT = sentinel("_NO_DEFAULT")
 
 _forked_at: dict[Process, float] = {}
 """When this process and its ancestors last forked, on the monotonic clock. A child's mirrors have been stale since."""

@@ -80,7 +80,7 @@ class NodeChooser:
             self._follow_nodes()
         if self._moves.leaving:
             destination = self._connect(self._targets.current)
-            served_at = destination.node.heard_at if destination.node.partitioned_at == math.inf else -math.inf
+            served_at = -math.inf if destination.node.is_partitioned else destination.node.heard_at
             if preferences is None:  # the client follows no node's heartbeats
                 served_at = time.monotonic()
             until = min(until, self._moves.advance_moves(destination, served_at))

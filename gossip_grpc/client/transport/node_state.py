@@ -76,9 +76,24 @@ class NodeState:
         return math.inf if self.failed_at < silent_at else silent_at
 
     @property
+    def has_failed(self) -> bool:
+        """Whether the connection has failed since the last dial or report."""
+        return self.failed_at < math.inf
+
+    @property
+    def is_partitioned(self) -> bool:
+        """Whether the node reports a partition."""
+        return self.partitioned_at < math.inf
+
+    @property
+    def is_in_sync(self) -> bool:
+        """Whether the node reports that it is ready and in sync."""
+        return self.in_sync_at < math.inf
+
+    @property
     def is_sound(self) -> bool:
         """Whether the node would serve this client's writes, and is connected to its cluster."""
-        return self.partitioned_at == math.inf and not (self.report.has_disk_problem or self.is_unauthenticated)
+        return not (self.is_partitioned or self.report.has_disk_problem or self.is_unauthenticated)
 
     def is_silent(self, now: float) -> bool:
         """Whether a report is overdue."""
@@ -94,16 +109,16 @@ class NodeState:
 
     def is_pending(self, now: float) -> bool:
         """Whether the first report may still arrive."""
-        return self.heard_at < self.dialled_at and self.failed_at == math.inf and not self.is_silent(now)
+        return self.heard_at < self.dialled_at and not self.has_failed and not self.is_silent(now)
 
     def is_serving(self, now: float) -> bool:
         """Whether the node responds, and serves at least reads."""
         is_ready = self.report.is_ready or self.report.has_disk_problem
-        return is_ready and self.failed_at == math.inf and not self.is_silent(now)
+        return is_ready and not self.has_failed and not self.is_silent(now)
 
     def is_healthy(self, now: float) -> bool:
         """Whether the node serves, is sound, and is in sync with its cluster."""
-        return self.is_serving(now) and self.is_sound and self.in_sync_at < math.inf
+        return self.is_serving(now) and self.is_sound and self.is_in_sync
 
     def is_same_node(self, other: NodeState) -> bool:
         """Whether two connections are known to lead to one node."""

@@ -153,7 +153,7 @@ def check_health(pool: ConnectionPool, connection: Connection) -> bool:
             node.on_failure(time.monotonic())
         if failure is None:
             return True
-        connection.is_polled &= node.failed_at == math.inf  # gRPC may reconnect to a node that has WatchNode
+        connection.is_polled &= not node.has_failed  # gRPC may reconnect to a node that has WatchNode
         if failure.is_slow_handshake:
             pool.on_slow_handshake(connection)
         elif not failure.was_closed and connector.needs_diagnosis(target, failure):

@@ -25,7 +25,7 @@ class SiteKeys:
         self._store = store
         self._quorum = quorum
         self._rules = rules
-        self._revision = -1
+        self._revision: int | None = None
         self._overlaps: dict[str, str] = {}
 
     @property

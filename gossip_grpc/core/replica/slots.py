@@ -50,7 +50,7 @@ MAX_UNHASHED_SHARES = 500
 MIN_LOGGED_RUN = 32
 """The fewest new keys that are logged as a `KeyRun`. Each run costs the disk a statement of its own."""
 
-NO_TIMES: Mapping[Dot, float] = {}
+NO_TIMES: Mapping[Dot, float] = frozendict()
 
 _HASH_MODULUS = 2**64
 

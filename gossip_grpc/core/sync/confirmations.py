@@ -104,7 +104,7 @@ class Confirmations:
         self.orphaned: dict[Origin, int] = {}
         self._store = store
         self._membership = membership
-        self._agreed_version = -1
+        self._agreed_version: int | None = None
 
     def record_coverage(self, name: str, theirs: Coverage) -> None:
         """Record that a member has the writes of a version vector."""

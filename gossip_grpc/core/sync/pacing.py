@@ -34,6 +34,9 @@ MAX_SLOW_PEER_BACKOFF = 5.0
 INITIAL_SEED_BATCH = 4
 """Seeds that a joining node calls in its first interval. The number doubles in each interval, unless it is behind."""
 
+_NEVER_CALLED = -inf
+"""The time of the last call to an untried seed, which therefore sorts first."""
+
 
 class RoundBackoff:
     """Limits one kind of round while this node is behind, or its peers are slow."""
@@ -76,12 +79,12 @@ class SeedRotation:
 
     def select_seeds(self, seeds: list[str], now: float, *, busy: set[str]) -> list[str]:
         """Select the seeds that have waited longest, apart from the `busy` addresses, which have a round already."""
-        called_at = self._called_at = {seed: self._called_at.get(seed, -inf) for seed in seeds}
+        called_at = self._called_at = {seed: self._called_at.get(seed, _NEVER_CALLED) for seed in seeds}
         waiting = sorted((seed for seed in seeds if seed not in busy), key=called_at.__getitem__)
         count = max(INITIAL_SEED_BATCH - len(busy), 1) if self._lag.seconds else self._batch
         self._batch = max(2 * min(count, len(seeds)), INITIAL_SEED_BATCH)
         called_at.update(dict.fromkeys(waiting[:count], now))
-        self.has_untried = any(called_at[seed] == -inf for seed in waiting)
+        self.has_untried = any(called_at[seed] == _NEVER_CALLED for seed in waiting)
         return waiting[:count]
 
 

@@ -66,7 +66,7 @@ class SessionWaits:
         self._store = driver.engine.store
         self._waiters: dict[_SessionWaiter, None] = {}
         self._quota = FairQuota(MAX_WAITING_CALLS)
-        self._version = -1  # the store's version at the last check
+        self._version: int | None = None  # the store's version at the last check
         self._woken_at = 0.0
         self._timer: asyncio.TimerHandle | None = None
         self._closed = False

@@ -48,12 +48,12 @@ class UnconfirmedWrites:
         return self._counts.count_lost_at_stop(self._driver.now())
 
     async def _refresh_loop(self) -> None:
-        saved_version = -1
+        saved_version: int | None = None
         while True:
             await self._driver.sleep_about(REFRESH_INTERVAL)
             if (query := self._counts.refresh(self._driver.now())) is not None:
                 self._counts.on_progress(await self._requests.ask_for_progress(query))
-            if saved_version < 0 or saved_version != self._counts.checked_version:
+            if saved_version is None or saved_version != self._counts.checked_version:
                 saved_version = self._counts.checked_version
                 self._save_confirmations()
 

@@ -42,6 +42,10 @@ class _Outage(NamedTuple):
     start: float
     end: float = math.inf
 
+    @property
+    def is_ongoing(self) -> bool:
+        return self.end == math.inf
+
 
 class LostWriteLog:
     """Watches one node's store and members, from its creation on."""
@@ -67,7 +71,7 @@ class LostWriteLog:
         """Record the start or the end of a member's outage."""
         name, now = change.node_id, self._store.unix_time
         outage = self._outages.get(name)
-        is_away = outage is not None and outage.end == math.inf
+        is_away = outage is not None and outage.is_ongoing
         if change.after is MemberState.ALIVE:
             if outage is not None and is_away:
                 self._outages[name] = outage._replace(end=now)

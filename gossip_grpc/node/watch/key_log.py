@@ -67,7 +67,7 @@ class KeyLog:
         self._count = 0
         self._batches = BatchCache()
         self._next_trim = -math.inf
-        self._version = -1  # of the store, at the last refresh
+        self._version: int | None = None  # of the store, at the last refresh
         self._linger_timer: asyncio.TimerHandle | None = None
 
     def refresh(self, *, if_store_changed: bool = False) -> None:

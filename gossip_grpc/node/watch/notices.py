@@ -60,7 +60,7 @@ class EventNotices:
         self._was_syncing = engine.sync_state.status is SyncStatus.SYNCING
         self._last_input = store.now
         self._position: dict[Origin, int] = {}
-        self._position_version = -1
+        self._position_version: int | None = None
         self._position_due = store.now + POSITION_INTERVAL
 
     def take_gap(self) -> GapNotice | None:

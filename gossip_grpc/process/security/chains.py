@@ -27,6 +27,9 @@ from gossip_grpc.process.security.client_certificates import (
 
 MAX_CHAIN_LENGTH = 16
 
+UNTRUSTED = -inf
+"""The end of a chain for which no trusted certificate vouches."""
+
 _CLIENT_KINDS = x509.DNSName, x509.UniformResourceIdentifier
 _NO_NAME_PERMITTED = x509.NameConstraints([x509.RFC822Name("invalid")], None)  # no caller has a name of this kind
 _URI_HOST = re.compile(r"[^:]*://(?:[^/?#]*@)?([^:/?#]*)")
@@ -36,7 +39,7 @@ _URI_HOST = re.compile(r"[^:]*://(?:[^/?#]*@)?([^:/?#]*)")
 def find_trust_end(authorities: bytes, leaf: bytes, *issuers: bytes) -> float:
     """Like `find_chain_end`, for a caller's certificates in PEM."""
     if not (found := _parse_certificates(leaf)):
-        return -inf
+        return UNTRUSTED
     sent = _parse_certificates(b"\n".join(issuers))[:MAX_CHAIN_LENGTH]
     return find_chain_end(found[0], sent, _parse_authorities(authorities))
 
@@ -44,11 +47,11 @@ def find_trust_end(authorities: bytes, leaf: bytes, *issuers: bytes) -> float:
 def find_chain_end(
     leaf: x509.Certificate, intermediates: Sequence[x509.Certificate], trusted: Sequence[x509.Certificate]
 ) -> float:
-    """Return the Unix time at which a chain expires; minus infinity if no trusted certificate vouches for it."""
+    """Return the Unix time at which a chain expires; `UNTRUSTED` if no trusted certificate vouches for it."""
     sent = [each for each in intermediates if _is_ca(each)]
     # A trusted certificate that says CA:FALSE is pinned: it admits only its owner.
     anchors = [each for each in trusted if _is_ca(each) is not False]
-    best, ends, pending = -inf, {leaf: leaf.not_valid_after_utc.timestamp()}, [leaf]
+    best, ends, pending = UNTRUSTED, {leaf: leaf.not_valid_after_utc.timestamp()}, [leaf]
     while pending:
         issued = pending.pop()
         if issued in trusted:
@@ -58,7 +61,7 @@ def find_chain_end(
             end = min(ends[issued], issuer.not_valid_after_utc.timestamp())
             if issuer in anchors:
                 best = max(best, end)
-            elif end > max(best, ends.get(issuer, -inf)):
+            elif end > max(best, ends.get(issuer, UNTRUSTED)):
                 ends[issuer] = end
                 pending.append(issuer)
     return best

@@ -3,7 +3,6 @@
 import re
 import time
 from collections.abc import Callable, Iterable, Mapping, Sequence
-from functools import cache
 from importlib import import_module
 from inspect import unwrap
 from math import inf
@@ -187,7 +186,7 @@ class TrustCheck:
         if self._watched is None or not chain:
             return
         current = self._watched.current
-        if (end := _load_chains().find_trust_end(current.authorities, *chain)) == -inf:
+        if (end := chains.find_trust_end(current.authorities, *chain)) == chains.UNTRUSTED:
             problem = (
                 "is from a cluster key that was removed; reconnect with the current key"
                 if current.tokens
@@ -205,18 +204,13 @@ class TrustCheck:
         dns_names, uris = identity.get(_DNS, ()), identity.get("peer_uri", ())
         limits: tuple[Any, ...] = ()
         if self._watched is not None and (chain := read_chain(identity)):
-            limits = _load_chains().list_constraints(self._watched.current.authorities, *chain)
+            limits = chains.list_constraints(self._watched.current.authorities, *chain)
         # An access file tells the kinds apart by the colon, and a CA's rules for one kind do not apply to the other.
         found = [each for each in dns_names if b":" not in each] + [each for each in uris if b":" in each]
         if not (dns_names or uris or limits):  # a common name could spell a forbidden name
             found = identity.get("x509_common_name", ())
         names = (name.decode(errors="replace") for name in found)
-        return [name for name in names if all(_load_chains().permits_name(each, name) for each in limits)]
-
-
-@cache
-def _load_chains() -> Any:
-    return chains
+        return [name for name in names if all(chains.permits_name(each, name) for each in limits)]
 
 
 def names_of(caller: Any) -> list[str]:
