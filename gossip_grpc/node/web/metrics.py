@@ -200,7 +200,7 @@ class _NodeCollector:
         yield _gauge(
             "gossip_out_of_sync_seconds", "For how long the node's data may have been stale; 0 in sync.", seconds
         )
-        text = "1 if the node has synced, and reaches a majority of the voters."
+        text = "1 if the node has synced, and reaches most counted members."
         yield _gauge("gossip_has_majority", text, int(state.has_majority))
         text = "Times that the node may have missed events, and sent RESET to its subscribers."
         yield _counter("gossip_event_gaps", text, self._node.keys.notices.gaps)

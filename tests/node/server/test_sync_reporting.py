@@ -228,7 +228,7 @@ async def test_a_lost_majority_is_reported_everywhere_and_one_command_restores_i
                 await until(lambda: node.engine.membership.status("gone") == "DEAD")
                 await until(lambda: any(line["event"] == "node has no majority" for line in logs))
                 await until(lambda: node.engine.sync_state.is_in_sync)
-                assert "without the absent voters (gone)" in (await node.status()).majority_problem
+                assert "without the absent members (gone)" in (await node.status()).majority_problem
                 assert "members forget --absent" in await command(node, "health")
                 assert "(gone)" in (await get(node, "/readyz"))[1]
                 assert "gossip_has_majority 0.0" in (await get(node, "/metrics"))[1]
@@ -243,4 +243,4 @@ async def test_a_non_voter_has_a_majority_only_while_a_voter_runs() -> None:
         assert (status.voters, status.majority_problem) == (("daemon",), "")
         assert {member.version for member in await worker.members()} == {status.version}
         await daemon.stop()
-        assert "no running member is a voter" in (await worker.status()).majority_problem
+        assert "no running member is counted" in (await worker.status()).majority_problem

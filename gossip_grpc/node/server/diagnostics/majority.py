@@ -10,24 +10,24 @@ from gossip_grpc.process.runtime.logs import get_logger
 WARNING_DELAY = 3.0
 """Seconds without a majority before a warning. Nodes that start together lack one briefly."""
 
-MAX_NAMED_VOTERS = 10
-"""Maximum voters named in one phrase, which must fit into gRPC metadata."""
+MAX_NAMED_MEMBERS = 10
+"""Maximum members named in one phrase, which must fit into gRPC metadata."""
 
 
 def describe_lost_majority(engine: Engine) -> str:
-    """Which voters the node lacks and what to do, to follow "the node". Empty if it reaches a majority of them."""
+    """Which counted members the node lacks and what to do, to follow "the node". Empty if it has the majority."""
     if engine.sync_state.has_quorum or not engine.sync_state.has_synced:
         return ""
     absent = engine.view.quorum.list_absent_voters()
     if not absent:
-        return "has no majority, because no running member is a voter; start a node with voter = on"
-    names = ", ".join(absent[:MAX_NAMED_VOTERS]) + (", ..." if len(absent) > MAX_NAMED_VOTERS else "")
+        return "has no majority, because no running member is counted; start a node with voter = on"
+    names = ", ".join(absent[:MAX_NAMED_MEMBERS]) + (", ..." if len(absent) > MAX_NAMED_MEMBERS else "")
     own = engine.view.membership.own_member()
-    # After a long outage, a branch has reaped the voters, and no longer knows their site.
+    # After a long outage, a branch has reaped the counted members, and no longer knows their site.
     if (own is not None and is_branch(own)) or all(map(engine.view.membership.is_remote, absent)):
-        return f"has no majority without the absent voters ({names}) at other sites; check them, and the links to them"
+        return f"has no majority without the absent members ({names}) at other sites; check them, and the links to them"
     return (
-        f"has no majority without the absent voters ({names}); restart them, or if they are permanently gone, run "
+        f"has no majority without the absent members ({names}); restart them, or if they are permanently gone, run "
         "`gossip-grpc members forget --absent`"
     )
 
@@ -39,7 +39,7 @@ def describe_lost_votes(engine: Engine) -> str:
     rules = engine.conditions.rules
     if not (engine.ready and rules.voters.clock and (missing := rules.list_missing_voters())):
         return ""
-    names = ", ".join(missing[:MAX_NAMED_VOTERS]) + (", ..." if len(missing) > MAX_NAMED_VOTERS else "")
+    names = ", ".join(missing[:MAX_NAMED_MEMBERS]) + (", ..." if len(missing) > MAX_NAMED_MEMBERS else "")
     return f"rejects conditional writes, because its site lacks the votes of {names}; see `gossip-grpc status`"
 
 
