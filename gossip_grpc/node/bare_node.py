@@ -55,6 +55,7 @@ from gossip_grpc.node.watch.member_view import MemberEvents
 from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.process.config import Config, addresses
 from gossip_grpc.process.runtime.fork_safety import use_asyncio
+from gossip_grpc.process.runtime.late_imports import import_in_thread
 from gossip_grpc.process.runtime.logs import get_logger
 from gossip_grpc.process.runtime.process import Process, current_process
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
@@ -197,6 +198,7 @@ class BareNode:
             wait_ready=self._ready.wait,
             leave=self._announce_leave,
             metrics=self._render_metrics,
+            import_metrics=partial(import_in_thread, "gossip_grpc.node.web.metrics"),
             request_stop=self.request_stop,
         )
         self._publish_addresses()

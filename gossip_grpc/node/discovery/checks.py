@@ -31,6 +31,7 @@ from gossip_grpc.node.discovery.instances import MAX_CAUSE_LENGTH, check_address
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.rules import Time
 from gossip_grpc.process.runtime.commands import CommandRun, command_environment
+from gossip_grpc.process.runtime.late_imports import import_in_thread
 from gossip_grpc.process.security import tls
 
 MAX_THRESHOLD = 100
@@ -302,6 +303,7 @@ async def _probe_tcp(host: str, port: int) -> None:
 
 
 async def _probe_http(host: str, port: int, name: str, path: str, *, is_secure: bool) -> None:
+    await import_in_thread("h11")
     reader, writer = await _open_connection(host, port, tls_name=name if is_secure else None)
     try:
         protocol = h11.Connection(h11.CLIENT)

@@ -65,6 +65,7 @@ class RunningNode:
         wait_ready: waits until the node accepts writes.
         leave: leaves the cluster, and returns the number of peers that know of it.
         metrics: renders the node's Prometheus metrics.
+        import_metrics: imports what `metrics` needs, which a node without an HTTP port has not.
         request_stop: asks the node's owner to stop it, with a reason.
 
     Attributes:
@@ -90,6 +91,7 @@ class RunningNode:
         wait_ready: Callable[[], Awaitable[object]],
         leave: Callable[[], Awaitable[int]],
         metrics: Callable[[], str],
+        import_metrics: Callable[[], Awaitable[None]],
         request_stop: Callable[[str], None],
     ) -> None:
         self.config = config
@@ -106,6 +108,7 @@ class RunningNode:
         self.wait_ready = wait_ready
         self.leave = leave
         self.metrics = metrics
+        self.import_metrics = import_metrics
         self.request_stop = request_stop
         self.started = driver.now()
         self.stopped_at: float | None = None

@@ -2,6 +2,7 @@
 
 import json
 from collections.abc import Sequence
+from functools import partial
 
 from gossip_grpc.core.model.records import Origin
 from gossip_grpc.errors import GossipError, LocalError, ProtocolError, Reason
@@ -11,8 +12,9 @@ from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.web.calls import HttpCaller, read_body, send_error
 from gossip_grpc.node.web.http import HttpExchange
+from gossip_grpc.process.runtime.tasks import run_in_daemon_thread
 from gossip_grpc.process.security import ClusterKeyFile
-lazy from gossip_grpc.client import AsyncClient, Status
+lazy from gossip_grpc.client import Client, Status
 lazy from gossip_grpc.client import Origin as Seen
 lazy from gossip_grpc.client.transport.failures import check_member
 
@@ -42,7 +44,8 @@ class ClusterComparison:
             explained = await self._methods.handle_unary(
                 "/gossip.v1.ClusterService/ExplainMember", request, HttpCaller(exchange)
             )
-            theirs = await self._fetch_status(name, explained.member.client_address)
+            fetch = partial(self._fetch_status, name, explained.member.client_address)
+            theirs = await run_in_daemon_thread("compare", fetch)
         except ProtocolError as error:
             await send_error(exchange, error)
             return
@@ -59,15 +62,13 @@ class ClusterComparison:
         found = {"agrees": theirs.fingerprint == f"{store.fingerprint:016x}", "has": has, "lacks": lacks}
         await exchange.respond_json(found | {"partial": True} if is_partial else found)
 
-    async def _fetch_status(self, name: str, address: str) -> Status:
-        """Fetch the other node's status, authenticating with the cluster key."""
+    def _fetch_status(self, name: str, address: str) -> Status:
+        """Fetch the other node's status, authenticating with the cluster key. This imports the client, and blocks."""
         path = self._node.config.cluster_key_file
         try:
             check_member(name, address)
-            async with AsyncClient(
-                address, timeout=STATUS_TIMEOUT, security=ClusterKeyFile(path) if path else None
-            ) as client:
-                status = await client.status()
+            with Client(address, timeout=STATUS_TIMEOUT, security=ClusterKeyFile(path) if path else None) as client:
+                status = client.status()
             check_member(name, address, status.node_id)
             return status
         except GossipError as error:

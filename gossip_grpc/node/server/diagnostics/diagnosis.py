@@ -8,7 +8,7 @@ import platform
 import sqlite3
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import AsyncIterator
 lazy from importlib import metadata
 
 from google.protobuf import json_format
@@ -19,6 +19,7 @@ from gossip_grpc.node.server.diagnostics.redaction import redact_document, redac
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.wire import members
 from gossip_grpc.process.runtime import logs
+from gossip_grpc.process.runtime.tasks import run_in_daemon_thread
 from gossip_grpc.version import __version__
 
 MAX_EXPLAINED_MEMBERS = 200
@@ -31,15 +32,17 @@ MAX_FILE_LENGTH = 2 << 20
 """Maximum characters of the log, whose end is kept, and of the stack traces."""
 
 
-def report_files(node: RunningNode, status: Message) -> Iterator[tuple[str, str]]:
+async def report_files(node: RunningNode, status: Message) -> AsyncIterator[tuple[str, str]]:
     """Yield the name and contents of each file, building them lazily."""
-    yield "versions.txt", _versions_report()
+    yield "versions.txt", await run_in_daemon_thread("read versions", _versions_report)
     yield "status.json", json.dumps(redact_document(json_format.MessageToDict(status)), indent=2)
     yield "configuration.json", _config_report(node)
     yield "members.json", _members_report(node)
+    await node.import_metrics()
     yield "metrics.txt", redact_metrics(node.metrics())
     yield "log.txt", "\n".join(logs.render_recent_events(redact_event))[-MAX_FILE_LENGTH:]
-    yield "tasks.txt", _tasks_report()[:MAX_FILE_LENGTH]
+    stacks = _tasks_report() + await run_in_daemon_thread("read stacks", _threads_report)
+    yield "tasks.txt", stacks[:MAX_FILE_LENGTH]
 
 
 def _versions_report() -> str:
@@ -89,7 +92,7 @@ def _members_report(node: RunningNode) -> str:
 
 
 def _tasks_report() -> str:
-    """Dump the stack of each task and thread."""
+    """Dump the stack of each task."""
     text = io.StringIO()
     tasks = sorted(asyncio.all_tasks(), key=lambda task: task.get_name())
     text.write(f"{len(tasks)} tasks\n")
@@ -97,6 +100,12 @@ def _tasks_report() -> str:
         text.write(f"\n{task.get_name()}\n")
         for frame in task.get_stack(limit=8):  # `print_stack` fails on gRPC's own frames, which have no source lines
             text.write(f"  {frame.f_code.co_filename}:{frame.f_lineno} {frame.f_code.co_qualname}\n")
+    return text.getvalue()
+
+
+def _threads_report() -> str:
+    """Dump the stack of each thread. This reads source files, and imports modules."""
+    text = io.StringIO()
     for number, frame in sys._current_frames().items():  # noqa: SLF001  there is no other way
         text.write(f"\nthread {number}\n{''.join(traceback.format_stack(frame, limit=12))}")
     return text.getvalue()

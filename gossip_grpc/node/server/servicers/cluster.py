@@ -193,7 +193,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
         self, request: cluster_pb2.ClusterServiceDiagnoseRequest, context: Any
     ) -> AsyncIterator[cluster_pb2.ClusterServiceDiagnoseResponse]:
         status = await self.GetStatus(cluster_pb2.ClusterServiceGetStatusRequest(), context)
-        for name, text in diagnosis.report_files(self._node, status):
+        async for name, text in diagnosis.report_files(self._node, status):
             yield cluster_pb2.ClusterServiceDiagnoseResponse(name=name, text=text)
             await asyncio.sleep(0)
 

@@ -10,6 +10,7 @@ from google.protobuf.descriptor_pb2 import FileDescriptorProto
 # A client must not import these: grpclib has its own copy of their schema, and protobuf rejects a second one.
 from grpc_reflection.v1alpha import reflection
 
+from gossip_grpc.process.runtime.late_imports import import_in_thread
 lazy from gossip_grpc.gen.comments import COMMENTS
 
 
@@ -21,6 +22,7 @@ class ReflectionServicer:
         self._stock: Any = reflection.aio.ReflectionServicer(names, pool)
 
     async def ServerReflectionInfo(self, requests: AsyncIterator[Any], context: Any) -> AsyncIterator[Any]:
+        await import_in_thread("gossip_grpc.gen.comments")
         async for response in self._stock.ServerReflectionInfo(requests, context):
             if files := response.file_descriptor_response.file_descriptor_proto:
                 files[:] = list(map(_add_comments, files))
