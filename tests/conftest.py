@@ -67,7 +67,11 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         choices=("manual", "code", "messages", "races"),
         help="run only the tests that read the manual, the others, or those that had messages or races on virtual time",
     )
-    group.addoption("--client-engine", choices=engines.ENGINES, help="serve the client port of all nodes with this")
+    group.addoption(
+        "--client-engine",
+        choices=(*engines.ENGINES, "alternate"),
+        help="serve the client port of all nodes with this, or alternate by test",
+    )
     group.addoption("--slow-gossip", action="store_true", help="find the tests that do not wait for other nodes")
 
 
@@ -75,11 +79,20 @@ def pytest_configure(config: pytest.Config) -> None:
     examples.choose_examples(has_seed=config.getoption("--hypothesis-seed") is not None)
     if IN_CI and sys.platform == "linux":  # other systems skip the tests of Linux
         config.pluginmanager.import_plugin("tests.ci.no_skips")
-    if engine := config.getoption("--client-engine"):
+    if (engine := config.getoption("--client-engine")) in engines.ENGINES:
         engines.use_engine(pytest.MonkeyPatch(), engine)
     if config.getoption("--slow-gossip"):
         slow_gossip.slow_down()
         NodeProcess.module = slow_gossip.__name__
+
+
+@pytest.hookimpl(wrapper=True)
+def pytest_runtest_protocol(item: pytest.Item) -> Generator[None, object, object]:
+    if item.config.getoption("--client-engine") != "alternate":
+        return (yield)
+    with pytest.MonkeyPatch.context() as patch:
+        engines.use_engine(patch, engines.choose_engine(item.nodeid))
+        return (yield)
 
 
 def is_virtual(config: pytest.Config) -> bool:

@@ -30,9 +30,8 @@ GATE = (
 
 SHELL_TOOLS = "awk bash cat cut dirname env git grep mkdir mktemp nice rm sed seq sh sleep tee"
 NEEDED_PROGRAMS = re.findall(
-    r"^ *(?:need|require) ([^/\s]+) ", (ROOT / ".ci/system-packages").read_text(), re.MULTILINE
+    r"^ *(?:need|require) (?:\S+/)?(\S+) ", (ROOT / ".ci/system-packages").read_text(), re.MULTILINE
 )
-"""Without those that are named by a path, because a stand-in would overwrite the installed program."""
 
 # It fails if its call matches $FAIL, and runs $SIDE_EFFECT.
 RECORDER = """#!/bin/sh
@@ -56,6 +55,9 @@ class Repository:
         self.write_program(self.programs / "python3", f'#!/bin/sh\nexec "{sys.executable}" "$@"\n')
         for name in {*NEEDED_PROGRAMS, "apt-get", "sudo", "uv", "cargo"} - {"git"}:
             self.write_program(self.programs / name, RECORDER)
+        # The script names these by their paths, where the machine may or may not have them.
+        script = self.path / ".ci/system-packages"
+        script.write_text(script.read_text().replace("/usr/lib/cni/", ""))
         self.write_program(self.path / ".ci/wheel", RECORDER)
         self.write_program(self.path / "scripts/conda", "#!/bin/sh\nexit 1\n")
         (self.path / ".gitignore").write_text("/build/\n/.venv/\n")
@@ -120,8 +122,8 @@ def test_every_page_that_a_program_of_a_part_names_is_among_its_inputs():
     folders = {
         "kubernetes": "kubernetes",
         "stock_clients": "clients",
-        "common/platforms": "windows",
-        "field": "compare",
+        "common/platforms": "platforms",
+        "field": "releases",
     }
     programs = [(part, file) for folder, part in folders.items() for file in ROOT.glob(f"tests/{folder}/*.py")]
     named = {
@@ -131,7 +133,7 @@ def test_every_page_that_a_program_of_a_part_names_is_among_its_inputs():
         for page in re.findall(r'ROOT / "([\w/-]+\.md)"', file.read_text())
     }
     assert len(named) > 3
-    assert [(part, page) for part, page in named if not PARTS["PARTS"][part].reads(page)] == []
+    assert [(part, page) for part, page in named if not PARTS["PARTS"][part].list_inputs([page])] == []
 
 
 def test_ci_runs_the_same_checks_for_every_change(repository):
@@ -153,12 +155,12 @@ def test_all_tests_run_by_name_or_resume_until_a_file_changes(repository):
     (repository.path / "uncommitted").touch()
     done = repository.run("all", "chart")
     assert (done.returncode, list_make_calls(done)) == (0, ["make test-chart"])
-    done = repository.run("all", FAIL="make clients")
+    done = repository.run("all", FAIL="make test-rust")
     assert done.returncode == 1
     assert {*GATE, "make test-images"} <= set(done.calls)
     assert {"make test-chart", "make test-fleet"}.isdisjoint(done.calls)
     done = repository.run("all")
-    assert (done.returncode, list_make_calls(done)) == (0, ["make clients"])
+    assert (done.returncode, list_make_calls(done)) == (0, ["make test-rust"])
     (repository.path / "uncommitted").write_text("changed")
     assert list_make_calls(repository.run("all", "chart")) == ["make test-chart"]
 
@@ -185,7 +187,7 @@ def test_the_release_check_reports_each_result_and_resumes_until_the_tree_change
     report = repository.read_report()
     assert (report["tree"], report["passed"]) == (repository.git("rev-parse", "HEAD^{tree}"), False)
     assert [name for name, check in report["checks"].items() if check["result"] != "passed"] == ["fleet"]
-    assert {"ci", "bank", *PARTS["TEST_PARTS"]} < set(report["checks"])
+    assert {"ci", "platforms", *PARTS["TEST_PARTS"]} < set(report["checks"])
 
     done = repository.run("all", "--release")
     assert (done.returncode, list_make_calls(done)) == (0, ["make test-fleet"])
@@ -195,7 +197,10 @@ def test_the_release_check_reports_each_result_and_resumes_until_the_tree_change
 
     repository.commit("gossip_grpc/version.py")
     assert repository.run("all", "--release", "fleet").returncode == 1
-    assert [name for name, check in repository.read_report()["checks"].items() if check["attempts"]] == ["fleet"]
+    assert [name for name, check in repository.read_report()["checks"].items() if check["attempts"]] == [
+        "nghttp2-soak",
+        "fleet",
+    ]
 
 
 def test_a_changed_page_voids_only_the_parts_that_read_it(repository):
@@ -207,17 +212,29 @@ def test_a_changed_page_voids_only_the_parts_that_read_it(repository):
         assert repository.read_report()["passed"]
 
 
+def test_a_changed_test_voids_only_the_parts_that_run_or_import_it(repository):
+    repository.commit("tests/kubernetes/life.py", "from tests.field import (\n    bank,\n)")
+    assert repository.run("all", "--release").returncode == 0
+    for path, parts in {
+        "tests/kubernetes/voters.py": {"ci", "kubernetes"},
+        "tests/field/bank.py": {"ci", "kubernetes"},
+        "tests/stock_clients/scenarios.py": {"ci", "clients"},
+    }.items():
+        repository.commit(path)
+        assert set(re.findall(r"(\S+): started", repository.run("all", "--release").stdout)) == parts
+
+
 def test_waiting_parts_run_beside_ci_and_end_before_the_quiet_parts(repository):
-    # The bank and CI each wait for the other to begin, and the fleet fails unless the bank has ended.
+    # The soak and CI each wait for the other to begin, and the fleet fails unless the soak has ended.
     script = """await() { for _ in $(seq 600); do [ -e "$CALLS.$1" ] && return; sleep 0.1; done; exit 1; }
         case $call in
-        *test_bank*) : >"$CALLS.bank"; await ci; sleep 1; : >"$CALLS.end" ;;
-        "make coverage") await bank; : >"$CALLS.ci" ;;
+        *soak-nghttp2*) : >"$CALLS.soak"; await ci; sleep 1; : >"$CALLS.end" ;;
+        "make coverage") await soak; : >"$CALLS.ci" ;;
         "make test-fleet") [ -e "$CALLS.end" ] || exit 1 ;;
         esac"""
-    repository.run("all", "--release", "fleet", "bank", "ci", SIDE_EFFECT=script)
+    repository.run("all", "--release", "fleet", "nghttp2-soak", "ci", SIDE_EFFECT=script)
     checks = repository.read_report()["checks"]
-    assert [checks[name]["result"] for name in ("ci", "bank", "fleet")] == ["passed"] * 3
+    assert [checks[name]["result"] for name in ("ci", "nghttp2-soak", "fleet")] == ["passed"] * 3
 
 
 def test_overlapping_runs_keep_the_results_of_each_other(repository):

@@ -535,9 +535,9 @@ PARTS = {
     "modes": check_modes,
     "clients": check_one_address,
     "branch": check_branch,
-    "voters": check_voters,
-    "locks": check_locks,
 }
+SOAK_PARTS = {"voters": check_voters, "locks": check_locks}
+"""These run only by name: `make soak-kubernetes`."""
 
 if __name__ == "__main__":
     kubectl("label", "namespace", "default", "pod-security.kubernetes.io/enforce=restricted")
@@ -547,5 +547,5 @@ if __name__ == "__main__":
         version = {"name": "v1", "served": True, "storage": True, "schema": anything}
         spec = {"group": group, "scope": "Namespaced", "names": names, "versions": [version]}
         apply("CustomResourceDefinition", f"{names['plural']}.{group}", "apiextensions.k8s.io/v1", spec=spec)
-    for check in [PARTS[name] for name in sys.argv[1:] or PARTS]:
+    for check in [(PARTS | SOAK_PARTS)[name] for name in sys.argv[1:] or PARTS]:
         check()

@@ -1,5 +1,7 @@
 """Selects the engine of the client port for all nodes of a test, or of a run: `pytest --client-engine nghttp2`."""
 
+import zlib
+
 import pytest
 
 from gossip_grpc.node.embedding.node import Node
@@ -8,6 +10,11 @@ ENGINES = ("grpcio", "nghttp2")
 
 SELECT_FOR_EMBEDDED = Node._select_client_engine  # noqa: SLF001
 """The shipped rule, for its own test."""
+
+
+def choose_engine(test: str) -> str:
+    """Give each engine about half of the tests. A test gets the same one when it runs alone."""
+    return ENGINES[zlib.crc32(test.encode()) % len(ENGINES)]
 
 
 def use_engine(patch: pytest.MonkeyPatch, engine: str) -> None:
