@@ -157,9 +157,12 @@ def test_a_daemon_outlives_a_command_that_is_stopped(nodes):
         assert process.communicate(timeout=DEADLINE)[0] == "alive\n"
 
 
-def test_a_daemon_that_the_command_has_started_keeps_running(nodes):
-    daemon = shlex.join([sys.executable, "-c", "import os, time; os.setsid(); time.sleep(4); print('alive')"])
-    assert run(nodes[0], "lock", "job", "--", "sh", "-c", f"{daemon} & sleep 3")[:2] == (0, "alive\n")
+def test_a_daemon_that_the_command_has_started_keeps_running(nodes, tmp_path):
+    os.mkfifo(detached := tmp_path / "detached")
+    program = "import os, sys, time; os.setsid(); os.write(os.open(sys.argv[1], os.O_WRONLY), b'up'); time.sleep(4)"
+    daemon = shlex.join([sys.executable, "-c", f"{program}; print('alive')", str(detached)])
+    script = f"{daemon} & head -c 2 {detached} >/dev/null; sleep 3"
+    assert run(nodes[0], "lock", "job", "--", "sh", "-c", script)[:2] == (0, "alive\n")
 
 
 def test_background_processes_of_a_successful_command_finish_under_the_lock(nodes):

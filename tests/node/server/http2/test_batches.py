@@ -9,6 +9,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node.server.fairness import fair_queue
+from gossip_grpc.node.server.transport import stalls
 from gossip_grpc.node.server.transport.http2 import dispatch
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.group_commit import GroupCommit
@@ -20,6 +21,7 @@ from tests.support.processes import DEADLINE
 @pytest.fixture
 async def node(nghttp2, tmp_path, monkeypatch):
     monkeypatch.setattr(fair_queue, "create_work_clock", lambda: lambda: 0.0)  # a busy machine would split the batches
+    monkeypatch.setattr(stalls, "MIN_STALL", DEADLINE)  # and so would the pause after a stall
     async with Node(config(data_dir=str(tmp_path))) as node:
         await node.kv.put("k", "v")
         yield node
