@@ -76,8 +76,10 @@ def add(
       gossip-grpc counter add stock -5
       gossip-grpc counter add hits --window 1m --keep 1h
     """
-    with settings.client() as client:
-        value = client.counter.add(key, amount, window=window, keep=keep, durability=durability, request_id=request_id)
+    with settings.runner() as client:
+        value = client.run(
+            counters.add_to_counter(key, amount, window=window, keep=keep, durability=durability, request_id=request_id)
+        )
         _print_value(settings, key, value, session=str(client.session))
 
 
@@ -111,8 +113,10 @@ def limit(
       gossip-grpc counter limit rate/ada 100 --window 1m
       gossip-grpc counter limit rate/ada 100 --window 1m --sliding --output json
     """
-    with settings.client() as client:
-        result = client.counter.limit(key, limit, window, amount, sliding, durability=durability, request_id=request_id)
+    with settings.runner() as client:
+        result = client.run(
+            counters.check_limit(key, limit, window, amount, sliding, durability=durability, request_id=request_id)
+        )
     if settings.json:
         show.as_json({"key": key, **asdict(result), "session": str(client.session)})
     elif result.allowed:
@@ -137,8 +141,8 @@ def get(settings: SharedOptions, key: str, window: float | None, ago: int) -> No
       gossip-grpc counter get hits
       gossip-grpc counter get hits --window 1m --ago 1
     """
-    with settings.client() as client:
-        _print_value(settings, key, client.counter.get(key, window=window, ago=ago))
+    with settings.runner() as client:
+        _print_value(settings, key, client.run(counters.get_counter(key, window=window, ago=ago)))
 
 
 @counter.command()
@@ -269,8 +273,10 @@ def list_counters(settings: SharedOptions, prefix: str, window: float | None, ag
       gossip-grpc counter list page/ --output json
       gossip-grpc counter list rate/ --window 1m
     """
-    with settings.client() as client:
-        found = several.warn_if_pattern(prefix, client.counter.list(prefix, window=window, ago=ago))
+    with settings.runner() as client:
+        found = several.warn_if_pattern(
+            prefix, client.iter_items(counters.list_counters(prefix, window=window, ago=ago))
+        )
         if settings.json:
             show.as_json_array({"key": item.key, "value": item.value} for item in found)
         else:

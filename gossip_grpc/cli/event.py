@@ -12,6 +12,7 @@ from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.cli.options import SharedOptions, copies_option, node_options, request_id_option, session_option
 from gossip_grpc.cli.values import read_content
 lazy from gossip_grpc.client import SubscriptionEvent
+lazy from gossip_grpc.client.operations.events import publish_event
 
 
 @click.group(cls=CommandGroup)
@@ -58,8 +59,8 @@ def publish(
       gossip-grpc event publish deploys/web --file plan.pb --ordering-key web
     """
     content = read_content(payload, file, "PAYLOAD")
-    with settings.client() as client:
-        session = client.event.publish(topic, content, ordering_key, request_id=request_id)
+    with settings.runner() as client:
+        session = client.run(publish_event(topic, content, ordering_key, request_id=request_id))
     if settings.json:
         show.as_json({"topic": topic, **session_as_json(session, client)})
 

@@ -11,9 +11,10 @@ from gossip_grpc.cli.exits import EXIT_NOT_FOUND
 from gossip_grpc.cli.long_running import long_running
 from gossip_grpc.cli.options import SharedOptions, durability_option, node_options, session_option
 from gossip_grpc.cli.parameter_types import DURATION
-lazy from gossip_grpc.client import Client, SetEvent
+lazy from gossip_grpc.cli.command_runner import CommandRunner
+lazy from gossip_grpc.client import SetEvent
 lazy from gossip_grpc.client.methods import listing_method
-lazy from gossip_grpc.client.operations.sets import list_elements, list_hidden_elements, list_hidden_sets
+lazy from gossip_grpc.client.operations import sets as operations
 
 _MAX_BATCH_ELEMENTS, _MAX_BATCH_CHARACTERS = 1_000, 512 << 10
 """Limits of one call that removes elements. That many characters fit into a message even at four bytes each."""
@@ -54,8 +55,10 @@ def add(
       gossip-grpc set add colours red green blue
       gossip-grpc set add online ada --ttl 30s
     """
-    with settings.client() as client:
-        added = client.set.add(key, *elements, ttl=ttl, node_bound=node_bound, durability=durability)
+    with settings.runner() as client:
+        added = client.run(
+            operations.add_elements(key, *elements, ttl=ttl, node_bound=node_bound, durability=durability)
+        )
         _print_count(settings, key, "added", added, client)
 
 
@@ -72,8 +75,9 @@ def remove(settings: SharedOptions, key: str, elements: tuple[str, ...], durabil
     Examples:
       gossip-grpc set remove colours red
     """
-    with settings.client() as client:
-        _print_count(settings, key, "removed", client.set.remove(key, *elements, durability=durability), client)
+    with settings.runner() as client:
+        removed = client.run(operations.remove_elements(key, *elements, durability=durability))
+        _print_count(settings, key, "removed", removed, client)
 
 
 @sets.command()
@@ -97,11 +101,11 @@ def clear(
     with settings.client() as client:
 
         def list_clearable(prefix: str) -> Iterable[object]:
-            return chain(client.set.list(prefix), listing_method(list_hidden_sets)(client, prefix))
+            return chain(client.set.list(prefix), listing_method(operations.list_hidden_sets)(client, prefix))
 
         def clear_set(key: str) -> bool:
             # Hidden elements would otherwise reappear with their node.
-            elements = list({*listing_method(list_hidden_elements)(client, key), *client.set.get(key)})
+            elements = list({*listing_method(operations.list_hidden_elements)(client, key), *client.set.get(key)})
             size = min(_MAX_BATCH_ELEMENTS, max(_MAX_BATCH_CHARACTERS // max(map(len, elements), default=1), 1))
             for start in range(0, len(elements), size):
                 client.set.remove(key, *elements[start : start + size], durability=durability)
@@ -131,7 +135,7 @@ def get(settings: SharedOptions, key: str) -> None:
       gossip-grpc set get colours
       gossip-grpc set get colours --output json
     """
-    ordered = settings.collect_listing(list_elements(key))
+    ordered = settings.collect_listing(operations.list_elements(key))
     if settings.json:
         show.as_json({"key": key, "elements": [show.value_as_json(element) for element in ordered]})
     else:
@@ -150,8 +154,8 @@ def contains(settings: SharedOptions, key: str, elements: tuple[str, ...]) -> No
     Examples:
       gossip-grpc set contains colours green
     """
-    with settings.client() as client:
-        found = client.set.contains_many(key, *elements)
+    with settings.runner() as client:
+        found = client.run(operations.has_elements(key, *elements))
     if settings.json:
         show.as_json({"key": key, "elements": list(elements), "found": found})
     else:
@@ -171,8 +175,8 @@ def list_sets(settings: SharedOptions, prefix: str) -> None:
     Examples:
       gossip-grpc set list
     """
-    with settings.client() as client:
-        found = several.warn_if_pattern(prefix, client.set.list(prefix))
+    with settings.runner() as client:
+        found = several.warn_if_pattern(prefix, client.iter_items(operations.list_sets(prefix)))
         if settings.json:
             show.as_json_array({"key": item.key, "size": item.size} for item in found)
         else:
@@ -214,7 +218,7 @@ def _event_fields(event: SetEvent) -> dict[str, object]:
     return {"key": event.key, "element": None if event.element is None else show.value_as_json(event.element)}
 
 
-def _print_count(settings: SharedOptions, key: str, verb: str, count: int, client: Client) -> None:
+def _print_count(settings: SharedOptions, key: str, verb: str, count: int, client: CommandRunner) -> None:
     if settings.json:
         show.as_json({"key": key, verb: count, "session": str(client.session)})
     else:

@@ -55,6 +55,15 @@ async def test_getting_a_key_loads_nothing_that_only_a_failure_or_a_long_lived_c
     assert "asyncio.events" not in modules
 
 
+@pytest.mark.parametrize(
+    "line", ["kv put k v", "kv delete --prefix k --yes", "counter add hits", "set add colours red"]
+)
+async def test_a_frequent_write_loads_only_its_own_operations(node: Node, line: str) -> None:
+    done = await run_python("-c", LISTS_MODULES, *line.split(), "--address", node.client_address)
+    assert done.returncode == 0
+    assert "gossip_grpc.client.groups" not in done.stdout.split()
+
+
 async def test_a_command_can_still_use_asyncio_after_grpc_has_imported_it() -> None:
     program = (
         "import gossip_grpc.cli as cli; cli._import_lazily()\n"

@@ -1,13 +1,13 @@
 """Client connection details: address parsing, channel options, call metadata and connection probes."""
 
 import logging
+import os
 import re
 import socket
 import sys
 from collections.abc import Callable, Iterable
 from contextlib import suppress
 from functools import partial
-from pathlib import PurePath
 from threading import Thread
 from typing import Any
 
@@ -145,8 +145,8 @@ def choose_keepalive(*, is_key_watch: bool) -> str:
 def introduce_client(name: str) -> tuple[str, str]:
     """Return the metadata with a client's name, library and version. The name defaults to PROGRAM@HOST."""
     if not name:
-        script = PurePath(str(next(iter(getattr(sys, "argv", None) or ()), None) or ""))
-        program = script.parent.name if script.name == "__main__.py" else script.name
+        script = str(next(iter(getattr(sys, "argv", None) or ()), None) or "")
+        program = os.path.basename(script.removesuffix("__main__.py").rstrip("/\\"))  # noqa: PTH119  pathlib loads slowly
         name = f"{'python' if program[:1] in ('', '-') else program}@{socket.gethostname()}"
     return CLIENT, format_client(name, f"gossip-grpc-python/{__version__}")
 
