@@ -149,6 +149,14 @@ def _index_fields(kind: Any) -> dict[str, _Field]:
     return fields
 
 
+def _has_only_text(kind: Any, items: list[Any]) -> bool:
+    """Whether each item sets just one field to ASCII text, as the elements of a set do. Those need no conversion."""
+    names = {field.name for field in _index_fields(kind).values() if field.is_plain_text}
+    if kind.full_name.startswith("google.protobuf.") or not all(type(one) is dict and len(one) == 1 for one in items):
+        return False
+    return all(name in names and type(text) is str and text.isascii() for one in items for name, text in one.items())
+
+
 class _RequestValidator:
     """Validates the values of one request, and converts them to the arguments of protobuf's constructors."""
 
@@ -206,6 +214,8 @@ class _RequestValidator:
                 _check_scalar(keys, name, path): self._check_value(values, one, f"{path}[{name[:80]!r}]")
                 for name, one in given.items()
             }
+        if (kind := field.message_type) is not None and _has_only_text(kind, given):
+            return given
         return [self._check_value(field, one, f"{path}[{index}]") for index, one in enumerate(given)]
 
     def _check_value(self, field: Any, given: Any, path: str) -> Any:

@@ -101,3 +101,13 @@ def test_a_request_rejects_an_unknown_enum_number(number: object) -> None:
     raw = json.dumps({"durability": number}).encode()
     with pytest.raises(ValueError, match=r"durability is .*; expected one of .*MEMORY, DISK"):
         from_json(kv_pb2.KeyValueServicePutRequest, raw, is_strict=False)
+
+
+@pytest.mark.parametrize(
+    ("element", "problem"),
+    [({"text": "a", "data": "YQ"}, "cannot be combined"), ({"text": "\ud800"}, "surrogate"), ({"text": 1}, "is 1")],
+)
+def test_an_invalid_element_among_plain_ones_is_named(element: dict[str, Any], problem: str) -> None:
+    raw = json.dumps({"elements": [{"text": "plain"}, element]}).encode()
+    with pytest.raises(ValueError, match=rf"elements\[1\].*{problem}"):
+        from_json(set_pb2.SetServiceAddRequest, raw, is_strict=True)
