@@ -12,7 +12,6 @@ from bench import (
     children,
     contention,
     disk_writes,
-    engine_goals,
     failures,
     fleet,
     full_load,
@@ -56,7 +55,6 @@ BENCHMARKS: dict[str, Benchmark] = {
         write_budget.BENCHMARK,
         # Many clients
         *fleet.BENCHMARKS,
-        engine_goals.BENCHMARK,
         large_values.BENCHMARK,
         # Memory, disk and large data
         memory.BENCHMARK,

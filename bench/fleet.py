@@ -6,7 +6,6 @@ import sys
 import tempfile
 from pathlib import Path
 
-from bench import production
 from bench.peers import programs, servers
 from bench.results import Benchmark, Measurement, repeated
 
@@ -24,15 +23,15 @@ _NOT_STARTED = 3
 
 
 def run_fleet(system: str, *flags: str) -> dict[str, float]:
-    """gossip-grpc has the production settings. The name of an engine stands for the defaults with that engine."""
-    settings = production.read_settings()
+    """The name of an engine stands for gossip-grpc with that engine."""
+    settings = {}
     if system in servers.ENGINES:
-        system, settings = "gossip-grpc", {"client_engine": system}
+        system, settings = "gossip-grpc", {"GOSSIP_CLIENT_ENGINE": system}
     server = programs.server("etcd") if system == "etcd" else Path(sys.executable).with_name("gossip-grpc")
     command = [programs.fleet(), f"-system={system}", f"-command={server}", *flags]
     with tempfile.TemporaryDirectory() as folder:
         environment = os.environ | {"PYTHONPATH": str(Path(__file__).parents[1])}  # for fleet_pods.py
-        environment |= production.format_variables(settings)
+        environment |= settings
         done = subprocess.run(
             command, cwd=folder, env=environment, stdout=subprocess.PIPE, text=True, timeout=900, check=False
         )

@@ -25,7 +25,7 @@ from gossip_grpc.client import Item
 from gossip_grpc.node.embedding.node import run_loop
 
 KEYS = 400_000
-MAX_RATIO_TO_ETCD = 2.0
+MAX_RATIO_TO_ETCD = 1.2
 POLL_INTERVAL = 0.1
 TIMEOUT = 300.0
 

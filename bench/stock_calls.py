@@ -16,7 +16,7 @@ from collections.abc import AsyncIterator
 from pathlib import Path
 from typing import NamedTuple
 
-from bench import processes, production
+from bench import processes
 from bench.children import find_free_port, run_process, run_worker
 from bench.cluster import Cluster
 from bench.peers import programs, servers
@@ -24,11 +24,7 @@ from bench.results import Benchmark, Measurement, at_least, divide_by_median
 from gossip_grpc.gen.gossip.v1 import common_pb2, counter_pb2, kv_pb2
 from gossip_grpc.node.embedding.node import run_loop
 
-NGHTTP2, PRODUCTION, ETCD, FLOOR = "nghttp2", "production", "etcd", "floor"
-SETTINGS: dict[str, dict[str, object]] = {
-    NGHTTP2: {},
-    PRODUCTION: production.read_settings(),
-}
+OURS, ETCD, FLOOR = "gossip-grpc", "etcd", "floor"
 
 KEYS = 50
 SLICE_SECONDS = 0.6
@@ -71,7 +67,7 @@ LONE_CASES = (Case("a lone put", "put", 1, pause=LONE_PAUSE), Case("a lone get",
 CPU_CASES = (PUTS, INCREMENTS, ONE_COUNTER, GETS, *LONE_CASES)
 
 MIN_RATIOS_TO_ETCD = {PUTS: 1.1, GETS: 1.4, INCREMENTS: 0.8}
-"""The targets for the nghttp2 engine."""
+"""The targets, which refer to etcd 3.4."""
 
 
 class System(NamedTuple):
@@ -166,12 +162,11 @@ async def _start_systems() -> AsyncIterator[list[System]]:
         pids = [stack.enter_context(run_process(*program, *arguments)) for arguments in roles]
         systems: list[System] = []
         for security, ca, token in (({}, "", ""), _create_credentials(directory)):
-            for name, engine in SETTINGS.items():
-                settings = {"data_dir": directory / f"{len(systems)}-{{node_id}}", **engine, **security}
-                nodes = (await stack.enter_async_context(Cluster(servers.NODES, settings))).nodes
-                systems.append(
-                    System(name, servers.Server(nodes[0].client_address, [node.pid for node in nodes]), ca, token)
-                )
+            settings = {"data_dir": directory / f"{len(systems)}-{{node_id}}", **security}
+            nodes = (await stack.enter_async_context(Cluster(servers.NODES, settings))).nodes
+            systems.append(
+                System(OURS, servers.Server(nodes[0].client_address, [node.pid for node in nodes]), ca, token)
+            )
         yield [*systems, etcd, System(FLOOR, servers.Server(address, pids))]
 
 
@@ -190,36 +185,6 @@ async def _collect_samples(runs: int) -> dict[Case, dict[str, list[Sample]]]:
     return samples
 
 
-async def _compare_engine_with_etcd(runs: int) -> list[Measurement]:
-    samples: dict[tuple[Case, str], list[Sample]] = defaultdict(list)
-    program = await asyncio.to_thread(programs.calls)
-    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory, run_worker([program]) as caller:
-        settings = {"data_dir": Path(directory, "{node_id}"), **SETTINGS[NGHTTP2]}
-        async with servers.etcd_leader() as etcd, Cluster(servers.NODES, settings) as cluster:
-            own = servers.Server(cluster.nodes[0].client_address, [node.pid for node in cluster.nodes])
-            systems = System(NGHTTP2, own), System(ETCD, etcd)
-            for system in systems * 2:
-                await run_slice(caller, system, PUTS)
-            for case in (*MIN_RATIOS_TO_ETCD,) * runs:
-                for system in systems:
-                    samples[case, system.name].append(await run_slice(caller, system, case))
-    lines = []
-    for case, least in MIN_RATIOS_TO_ETCD.items():
-        (own_rates, own_cpu), (rates, cpu) = (zip(*samples[case, name], strict=True) for name in (NGHTTP2, ETCD))
-        lines += [
-            Measurement(
-                f"{case.name}: rate", "x etcd", divide_by_median(own_rates, rates), at_least(least), who=NGHTTP2
-            ),
-            Measurement(f"{case.name}: CPU time", "x etcd", divide_by_median(own_cpu, cpu), who=NGHTTP2),
-        ]
-    return lines
-
-
-def compare_engine_with_etcd(runs: int) -> list[Measurement]:
-    """Measure only the cases that have a target."""
-    return run_loop(_compare_engine_with_etcd(runs))
-
-
 def run(runs: int) -> list[Measurement]:
     try:
         samples = run_loop(_collect_samples(runs))
@@ -234,7 +199,7 @@ def run(runs: int) -> list[Measurement]:
     for case, least in MIN_RATIOS_TO_ETCD.items():
         for name, slices in samples[case].items():
             ratios = divide_by_median((own.rate for own in slices), (etcd.rate for etcd in samples[case][ETCD]))
-            target = at_least(least) if name == NGHTTP2 else None
+            target = at_least(least) if name == OURS else None
             lines.append(Measurement(f"{case.name}: rate", "x etcd", ratios, target, who=name))
     for case in CPU_CASES:
         for name, slices in samples[case].items():
