@@ -15,7 +15,7 @@ from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.links import DEFAULT_LATENCY, LinkQuality
-from gossip_grpc.lab.sim.schedule import Action, ClusterSpec, Schedule
+from gossip_grpc.lab.sim.scenario import Action, ClusterSpec, Schedule
 
 ZONES = 3
 

@@ -10,7 +10,7 @@ from gossip_grpc.core.messages import Call, Message, Notice
 from gossip_grpc.core.model.records import Member, Origin
 from gossip_grpc.lab.sim.host import START_UNIX_TIME, SimulatedHost
 from gossip_grpc.lab.sim.links import Latency, LinkQuality
-from gossip_grpc.lab.sim.schedule import ClusterSpec, Schedule
+from gossip_grpc.lab.sim.scenario import ClusterSpec, Schedule
 from gossip_grpc.lab.sim.world import World
 from gossip_grpc.node.peers.links import WriteFrames
 from gossip_grpc.node.peers.protocol import Exchange, Output

@@ -19,7 +19,8 @@ lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
 lazy from gossip_grpc.lab.sim.actions import Simulation
 lazy from gossip_grpc.lab.sim.check import run_checked
 lazy from gossip_grpc.lab.sim.report import build_report
-lazy from gossip_grpc.lab.sim.schedule import Schedule, ScheduleError, parse
+lazy from gossip_grpc.lab.sim.scenario import Schedule
+lazy from gossip_grpc.lab.sim.schedule import ScheduleError, parse
 lazy from gossip_grpc.lab.sim.schedule import format as format_schedule
 lazy from gossip_grpc.lab.sim.stats import KINDS, informed_shares, percentile
 lazy from gossip_grpc.lab.sim.trace import TraceRecorder, format_event

@@ -17,7 +17,7 @@ from gossip_grpc.lab.sim import checkers
 from gossip_grpc.lab.sim.conditions.operator import apply_operator_action
 from gossip_grpc.lab.sim.conditions.workload import ConditionsWorkload
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import (
+from gossip_grpc.lab.sim.scenario import (
     ANY,
     CLIENT_VERBS,
     CONDITION_VERBS,
@@ -30,8 +30,8 @@ from gossip_grpc.lab.sim.schedule import (
     Action,
     RepeatedAction,
     Schedule,
-    format_action,
 )
+from gossip_grpc.lab.sim.schedule import format_action
 from gossip_grpc.lab.sim.sessions import SessionClients
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.lab.sim.world import World

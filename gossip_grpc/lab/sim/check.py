@@ -20,7 +20,8 @@ from gossip_grpc.lab.sim.copies.generate import generate_copies
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
 from gossip_grpc.lab.sim.reuse.generate import generate_reuse
-from gossip_grpc.lab.sim.schedule import Schedule, format_action, parse
+from gossip_grpc.lab.sim.scenario import Schedule
+from gossip_grpc.lab.sim.schedule import format_action, parse
 from gossip_grpc.lab.sim.sites.checks import CheckCounts
 from gossip_grpc.lab.sim.sites.generate import generate_sites
 

@@ -15,7 +15,7 @@ from gossip_grpc.core.members.membership import MemberChange, MemberState
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.links import DEFAULT_LATENCY, Latency, LinkQuality
-from gossip_grpc.lab.sim.schedule import Action, ClusterSpec, Schedule
+from gossip_grpc.lab.sim.scenario import Action, ClusterSpec, Schedule
 from gossip_grpc.lab.sim.stats import KINDS, percentile
 
 WARMUP_TIME = 10.0

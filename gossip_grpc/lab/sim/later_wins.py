@@ -13,7 +13,7 @@ from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.lab.sim.checkers.records import format_record, record_rank
 from gossip_grpc.lab.sim.history import ClientWrite
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import ClockKind, Schedule
+from gossip_grpc.lab.sim.scenario import ClockKind, Schedule
 
 MAX_COMPARED_WRITES = 50
 """The earlier writes of a key that a write is compared with, which keeps long scenarios linear."""

@@ -44,7 +44,7 @@ from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 from gossip_grpc.lab.sim.majority import MajorityCheck
 from gossip_grpc.lab.sim.ordering import OrderingCheck
 from gossip_grpc.lab.sim.resilience import ResilienceCheck
-from gossip_grpc.lab.sim.schedule import Profile
+from gossip_grpc.lab.sim.scenario import Profile
 from gossip_grpc.lab.sim.sites.checks import CheckCounts, SiteChecks
 
 MAX_CLOCK_RATE = 2

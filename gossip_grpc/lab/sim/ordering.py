@@ -13,7 +13,7 @@ from gossip_grpc.core.crdt.events import event_of
 from gossip_grpc.core.model.records import Dot, Kind
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import CLIENT_VERBS
+from gossip_grpc.lab.sim.scenario import CLIENT_VERBS
 from gossip_grpc.lab.sim.world import World
 
 

@@ -15,7 +15,7 @@ from itertools import pairwise
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.lab.sim.checkers.members import MEMBERSHIP_GRACE
-from gossip_grpc.lab.sim.schedule import ClusterSpec, StartMode
+from gossip_grpc.lab.sim.scenario import ClusterSpec, StartMode
 from gossip_grpc.lab.sim.world import World
 
 

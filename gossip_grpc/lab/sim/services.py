@@ -13,7 +13,7 @@ from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import Action
+from gossip_grpc.lab.sim.scenario import Action
 from gossip_grpc.node.discovery import instances, merge
 from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, Health, InstanceClaim, LocalInstance
 from gossip_grpc.node.discovery.registrations import Registrations

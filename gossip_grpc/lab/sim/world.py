@@ -28,12 +28,7 @@ from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED, DOWN, PAUSED, ClientHistory, ClientWrite, SessionResponse
 from gossip_grpc.lab.sim.host import NO_DEADLINE, SimulatedHost, address_of
 from gossip_grpc.lab.sim.links import SimulatedNetwork
-from gossip_grpc.lab.sim.schedule import (
-    SERVICE_VERBS,
-    ClusterSpec,
-    Schedule,
-    StartMode,
-)
+from gossip_grpc.lab.sim.scenario import SERVICE_VERBS, ClusterSpec, Schedule, StartMode
 from gossip_grpc.lab.sim.services import SimulatedServices
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats

@@ -12,67 +12,52 @@ import contextlib
 import itertools
 import json
 import time
-from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
-from dataclasses import dataclass, replace
-from functools import cache
+from dataclasses import replace
 from typing import Any
-from urllib.parse import parse_qsl, quote
+from urllib.parse import parse_qsl
 
-from google.protobuf import descriptor_pool, json_format
-from google.protobuf.message import DecodeError, Message
+from google.protobuf.message import DecodeError
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.common import parsing
-from gossip_grpc.common.responses import REASON, empty
+from gossip_grpc.common.responses import empty
 from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
-from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.server.access.admission import AdmissionControl
 from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
 from gossip_grpc.node.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, slow_consumer_error
 from gossip_grpc.node.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
-from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, reason_of, status_of
+from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, status_of
 from gossip_grpc.node.web import http
 from gossip_grpc.node.web.connection_limits import ConnectionLimits, MemoryGate, find_connection_limits
 from gossip_grpc.node.web.http import HttpExchange, TooLargeError
-from gossip_grpc.node.web.requests import UNSUPPORTED_CONDITION, FieldError, from_json, is_condition_name
-from gossip_grpc.node.web.responses import to_json
+from gossip_grpc.node.web.requests import UNSUPPORTED_CONDITION, is_condition_name
+from gossip_grpc.node.web.wire_formats import (
+    CODES,
+    COMPRESSED_FLAG,
+    NDJSON_TYPE,
+    THREAD_DECODE_MIN_BYTES,
+    WIRE_FORMATS,
+    StreamEncoder,
+    WireFormat,
+    connect_error,
+    encode_envelope,
+    encode_trailer,
+    is_write,
+    wire_format_of,
+)
 
 MAX_BODY_BYTES = 2 * MAX_DATA_REQUEST_BYTES
 """The largest message that is read. It exceeds the gRPC limit because JSON is larger than protobuf."""
-
-THREAD_DECODE_MIN_BYTES = 65_536
-"""JSON messages of at least this size are decoded in a thread, so that they do not stall the event loop."""
 
 ABANDONED_AFTER = 1.0
 """Seconds in the queue after which a call is dropped if its client has closed the connection. Some clients close their
 side as soon as they have sent the request, and still read the response.
 """
-
-_COMPRESSED_FLAG, _CONNECT_END_FLAG, _GRPC_END_FLAG = 0x01, 0x02, 0x80
-
-CODES = {
-    1: ("canceled", 499),
-    2: ("unknown", 500),
-    3: ("invalid_argument", 400),
-    4: ("deadline_exceeded", 504),
-    5: ("not_found", 404),
-    6: ("already_exists", 409),
-    7: ("permission_denied", 403),
-    8: ("resource_exhausted", 429),
-    9: ("failed_precondition", 400),
-    10: ("aborted", 409),
-    11: ("out_of_range", 400),
-    12: ("unimplemented", 501),
-    13: ("internal", 500),
-    14: ("unavailable", 503),
-    15: ("data_loss", 500),
-    16: ("unauthenticated", 401),
-}
-"""The Connect name and HTTP status of each gRPC status code."""
 
 _TIME_UNITS = {"H": 3600.0, "M": 60.0, "S": 1.0, "m": 1e-3, "u": 1e-6, "n": 1e-9}
 """The units of the grpc-timeout header, in seconds."""
@@ -110,66 +95,6 @@ class HttpCaller:
         return {}
 
 
-@dataclass(frozen=True, slots=True)
-class _WireFormat:
-    """The encoding of a call's messages, selected by its content type.
-
-    Attributes:
-        envelopes: "connect", "grpc-web", or empty for a plain body.
-        base64: whether bodies are base64, for browsers that cannot read binary streams.
-        is_strict: whether the JSON is written by hand; see `from_json`.
-    """
-
-    media: str
-    is_json: bool
-    envelopes: str = ""
-    base64: bool = False
-    is_strict: bool = False
-
-    async def decode(self, method: RpcMethod, raw: bytes) -> Message | bytes:
-        """Decode a JSON request. Protobuf is returned undecoded."""
-        if not self.is_json:
-            return raw
-        if len(raw) >= THREAD_DECODE_MIN_BYTES:
-            return await asyncio.to_thread(self._from_json, method, raw)
-        return self._from_json(method, raw)
-
-    def _from_json(self, method: RpcMethod, raw: bytes) -> Message:
-        try:
-            return from_json(method.request, raw, is_strict=self.is_strict, is_write=_is_write(method.name))
-        except FieldError as error:
-            raise LocalError(str(error), field=error.field) from None
-        except (ValueError, RecursionError) as error:
-            name = method.request.DESCRIPTOR.name
-            why = (
-                "it is nested too deeply"
-                if isinstance(error, RecursionError)
-                else parsing.escape_controls(str(error)[:300])
-            )
-            raise LocalError(f"the request is not a valid {name} in JSON: {why}; see docs/api.md") from None
-
-    def encode(self, response: Message) -> bytes:
-        return to_json(response).encode() if self.is_json else response.SerializeToString()
-
-
-_WIRE_FORMATS = {
-    form.media: form
-    for form in (
-        _WireFormat("application/json", is_json=True, is_strict=True),
-        _WireFormat("application/proto", is_json=False),
-        _WireFormat("application/connect+json", is_json=True, envelopes="connect"),
-        _WireFormat("application/connect+proto", is_json=False, envelopes="connect"),
-        _WireFormat("application/grpc-web+json", is_json=True, envelopes="grpc-web"),
-        _WireFormat("application/grpc-web+proto", is_json=False, envelopes="grpc-web"),
-        _WireFormat("application/grpc-web", is_json=False, envelopes="grpc-web"),
-        _WireFormat("application/grpc-web-text+proto", is_json=False, envelopes="grpc-web", base64=True),
-        _WireFormat("application/grpc-web-text", is_json=False, envelopes="grpc-web", base64=True),
-    )
-}
-
-_NDJSON_TYPE = "application/x-ndjson"
-"""The content type of a stream that was requested with plain JSON."""
-
 _NO_BUFFERING_HEADER = ("x-accel-buffering", "no")
 """Disables response buffering in nginx, which would otherwise hold back the first 4 KiB."""
 
@@ -180,29 +105,6 @@ whitespace before a value. Other streams get keepalives only on request.
 
 MAX_KEEPALIVE_BLANKS = 50_000
 """Keepalive spaces per stream, enough for eleven idle days. Some readers limit a line to 64 KiB."""
-
-
-def _wire_format_of(exchange: HttpExchange) -> _WireFormat | None:
-    """Return the wire format of a request, or None if its content type is not supported."""
-    return _WIRE_FORMATS.get(exchange.headers.get("content-type", "").partition(";")[0].strip().lower())
-
-
-@dataclass(frozen=True, slots=True)
-class _StreamEncoder:
-    """Encodes the parts of a streamed response.
-
-    Attributes:
-        encode: encodes one response message.
-        end: encodes the final status.
-        keepalive: returns a part that clients ignore.
-        keepalive_interval: idle seconds before a keepalive is sent; None for no keepalives.
-    """
-
-    media: str
-    encode: Callable[[Message], bytes]
-    end: Callable[[Status], bytes]
-    keepalive: Callable[[], bytes]
-    keepalive_interval: float | None
 
 
 class JsonCalls:
@@ -298,7 +200,7 @@ class JsonCalls:
         return True
 
     async def handle_request(self, exchange: HttpExchange) -> None:
-        form = _wire_format_of(exchange)
+        form = wire_format_of(exchange)
         if exchange.method != "POST" or form is None:
             await _reject_unsupported(exchange)
             return
@@ -313,7 +215,7 @@ class JsonCalls:
             caller = HttpCaller(exchange, _parse_timeout(exchange.headers, form))
             _check_encoding(exchange.headers, form)
             self._methods.admit(method, caller)
-            if _is_write(method.name):
+            if is_write(method.name):
                 _check_unconditional(exchange, method.name)
             _check_no_query(exchange, method.name)
         except ProtocolError as error:
@@ -328,7 +230,7 @@ class JsonCalls:
         else:
             await _reject_unsupported(exchange)
 
-    async def _decode(self, form: _WireFormat, method: RpcMethod, raw: bytes) -> Any:
+    async def _decode(self, form: WireFormat, method: RpcMethod, raw: bytes) -> Any:
         """Decode a request. One thread at a time does so, since each takes the GIL away from the fair queue."""
         if not form.is_json or len(raw) < THREAD_DECODE_MIN_BYTES:
             return await form.decode(method, raw)
@@ -336,7 +238,7 @@ class JsonCalls:
             return await form.decode(method, raw)
 
     async def _serve_unary(
-        self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
+        self, exchange: HttpExchange, form: WireFormat, method: RpcMethod, caller: HttpCaller
     ) -> None:
         """Serve a unary call without envelopes."""
         client, name = client_of(caller), self._clients.find_client(caller)
@@ -355,7 +257,7 @@ class JsonCalls:
                 await _write_counted(exchange.respond(200, body, [("content-type", form.media)]), body, reservation)
 
     async def _serve_ndjson(
-        self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
+        self, exchange: HttpExchange, form: WireFormat, method: RpcMethod, caller: HttpCaller
     ) -> None:
         """Serve a server stream as one JSON object per line, for curl. An error is the last line."""
         try:
@@ -366,28 +268,28 @@ class JsonCalls:
             await send_error(exchange, error)
             return
         blanks = itertools.repeat(b" ", MAX_KEEPALIVE_BLANKS)
-        stream = _StreamEncoder(
-            _NDJSON_TYPE,
+        stream = StreamEncoder(
+            NDJSON_TYPE,
             lambda response: form.encode(response) + b"\n",
-            lambda status: json.dumps({"error": _connect_error(status)}).encode() + b"\n" if status.code else b"",
+            lambda status: json.dumps({"error": connect_error(status)}).encode() + b"\n" if status.code else b"",
             lambda: next(blanks, b""),
             longest,
         )
         await self._serve_while_connected(exchange, stream, method, request, caller)
 
     async def _serve_enveloped(
-        self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod, caller: HttpCaller
+        self, exchange: HttpExchange, form: WireFormat, method: RpcMethod, caller: HttpCaller
     ) -> None:
         """Serve a call whose messages are in envelopes."""
         client = client_of(caller)
         requests = self._iter_requests(exchange, form, method)
         kind: Any = method.response
-        nothing = _encode_envelope(form, 0, form.encode(empty(kind)))
+        nothing = encode_envelope(form, 0, form.encode(empty(kind)))
         try:
-            stream = _StreamEncoder(
+            stream = StreamEncoder(
                 form.media,
-                lambda response: _encode_envelope(form, 0, form.encode(response)),
-                lambda status: _encode_trailer(form, status),
+                lambda response: encode_envelope(form, 0, form.encode(response)),
+                lambda status: encode_trailer(form, status),
                 lambda: nothing,
                 keepalive_interval_of(caller) if method.server_streaming else None,
             )
@@ -404,7 +306,7 @@ class JsonCalls:
         await self._serve_while_connected(exchange, stream, method, request, caller)
 
     async def _serve_while_connected(
-        self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
+        self, exchange: HttpExchange, stream: StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
     ) -> None:
         with contextlib.ExitStack() as stack:
             try:
@@ -415,7 +317,7 @@ class JsonCalls:
                 await exchange.run_while_connected(self._send_in_turns(exchange, stream, method, request, caller))
 
     async def _send_in_turns(
-        self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
+        self, exchange: HttpExchange, stream: StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
     ) -> None:
         """Like `_send_responses`, for a task of its own, which `serve_in_turns` does not cover."""
         with self._clients.open_call(caller, exchange.path) as call:
@@ -425,7 +327,7 @@ class JsonCalls:
             await call.run(sending, is_stream=method.server_streaming)
 
     async def _send_responses(
-        self, exchange: HttpExchange, stream: _StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
+        self, exchange: HttpExchange, stream: StreamEncoder, method: RpcMethod, request: Any, caller: HttpCaller
     ) -> None:
         """Send the responses of a call, followed by its status."""
         reservation = Reservation(self._clients.responses, self._clients.find_client(caller), caller, method.name)
@@ -460,7 +362,7 @@ class JsonCalls:
                 exchange.abort()
 
     async def _iter_responses(
-        self, method: RpcMethod, request: Any, reservation: Reservation, stream: _StreamEncoder
+        self, method: RpcMethod, request: Any, reservation: Reservation, stream: StreamEncoder
     ) -> AsyncGenerator[tuple[bytes | None, Any]]:
         """Yield each response after its encoding, and finally the call's status after None."""
         end, caller = Status(), reservation.caller
@@ -482,7 +384,7 @@ class JsonCalls:
             end = error.status
         yield None, end
 
-    async def _iter_requests(self, exchange: HttpExchange, form: _WireFormat, method: RpcMethod) -> AsyncIterator[Any]:
+    async def _iter_requests(self, exchange: HttpExchange, form: WireFormat, method: RpcMethod) -> AsyncIterator[Any]:
         """Yield the messages of an enveloped request body."""
         buffer = bytearray()
         pieces = _read_base64_body(exchange) if form.base64 else exchange.iter_body()
@@ -494,7 +396,7 @@ class JsonCalls:
                     raise _too_large(size, MAX_BODY_BYTES)
                 if len(buffer) < 5 + size:
                     break
-                if buffer[0] & _COMPRESSED_FLAG:
+                if buffer[0] & COMPRESSED_FLAG:
                     raise LocalError(
                         "a message is compressed, but no header declares that; send it uncompressed",
                         reason=Reason.INTERNAL,
@@ -592,10 +494,7 @@ def _too_large(size: int, most: int) -> LimitError:
     )
 
 
-# Headers
-
-
-def _parse_timeout(headers: Mapping[str, str], form: _WireFormat) -> float | None:
+def _parse_timeout(headers: Mapping[str, str], form: WireFormat) -> float | None:
     """Return the call's timeout in seconds, or None."""
     name = "grpc-timeout" if form.envelopes == "grpc-web" else "connect-timeout-ms"
     text = headers.get(name)
@@ -605,13 +504,6 @@ def _parse_timeout(headers: Mapping[str, str], form: _WireFormat) -> float | Non
     if unit is None or not (digits.isascii() and digits.isdecimal() and len(digits) <= 10):
         raise LocalError(f"the header {name} is {text[:40]!r}; expected an integer of up to 10 digits")
     return int(digits) * unit
-
-
-@cache
-def _is_write(method: str) -> bool:
-    """Whether the method with this path may change something."""
-    descriptor = descriptor_pool.Default().FindMethodByName(method[1:].replace("/", "."))
-    return bool(descriptor.GetOptions().Extensions[common_pb2.rule].retry != common_pb2.RETRY_READ_ONLY)
 
 
 def _check_unconditional(exchange: HttpExchange, method: str) -> None:
@@ -632,7 +524,7 @@ def _check_no_query(exchange: HttpExchange, method: str) -> None:
         raise LocalError("the URL has a query, which a call cannot read; put all fields into the body")
 
 
-def _check_encoding(headers: Mapping[str, str], form: _WireFormat) -> None:
+def _check_encoding(headers: Mapping[str, str], form: WireFormat) -> None:
     """Reject compressed requests."""
     name = {"": "content-encoding", "connect": "connect-content-encoding", "grpc-web": "grpc-encoding"}[form.envelopes]
     encoding = headers.get(name, "identity")
@@ -643,44 +535,6 @@ def _check_encoding(headers: Mapping[str, str], form: _WireFormat) -> None:
         )
 
 
-# Responses
-
-
-def _encode_envelope(form: _WireFormat, flags: int, data: bytes) -> bytes:
-    whole = bytes([flags]) + len(data).to_bytes(4, "big") + data
-    return base64.b64encode(whole) if form.base64 else whole
-
-
-def _encode_trailer(form: _WireFormat, status: Status) -> bytes:
-    """Encode the final envelope of a stream."""
-    if form.envelopes == "connect":
-        return _encode_envelope(
-            form, _CONNECT_END_FLAG, json.dumps({"error": _connect_error(status)} if status.code else {}).encode()
-        )
-    lines = [f"grpc-status: {status.code}"]
-    if status.code:
-        lines.append(f"grpc-message: {quote(status.message, safe=' !#$&()*+,/:;=?@[]')}")
-        details = base64.b64encode(status.SerializeToString()).decode().rstrip("=")
-        lines.append(f"grpc-status-details-bin: {details}")
-        if reason := reason_of(status):
-            lines.append(f"{REASON}: {reason}")
-    return _encode_envelope(form, _GRPC_END_FLAG, "".join(f"{line}\r\n" for line in lines).encode())
-
-
-def _connect_error(status: Status) -> dict[str, Any]:
-    """Convert a status to a Connect error object."""
-    name, _ = CODES.get(status.code, CODES[2])
-    details = [
-        {
-            "type": detail.type_url.rpartition("/")[2],
-            "value": base64.b64encode(detail.value).decode().rstrip("="),
-            "debug": json_format.MessageToDict(detail),
-        }
-        for detail in status.details
-    ]
-    return {"code": name, "message": status.message, **({"details": details} if details else {})}
-
-
 async def send_error(exchange: HttpExchange, error: ProtocolError | _DeadlineExceededError, code: int = 0) -> None:
     """Send an error in the call's wire format. No response may have been started.
 
@@ -688,22 +542,22 @@ async def send_error(exchange: HttpExchange, error: ProtocolError | _DeadlineExc
         code: overrides the HTTP status.
     """
     status = error.status if isinstance(error, _DeadlineExceededError) else status_of(error)
-    form = _wire_format_of(exchange)
+    form = wire_format_of(exchange)
     if form is not None and form.envelopes:
-        await exchange.respond(200, _encode_trailer(form, status), [("content-type", form.media)])
+        await exchange.respond(200, encode_trailer(form, status), [("content-type", form.media)])
         return
     if isinstance(error, LimitError) and error.reason in RETRY_SECONDS:
         exchange.extra_headers.append(("retry-after", str(RETRY_SECONDS[error.reason])))
-    body = parsing.escape_json_controls(json.dumps(_connect_error(status), ensure_ascii=False)).encode()
+    body = parsing.escape_json_controls(json.dumps(connect_error(status), ensure_ascii=False)).encode()
     await exchange.respond(code or CODES.get(status.code, CODES[2])[1], body, [("content-type", "application/json")])
 
 
 async def _reject_unsupported(exchange: HttpExchange) -> None:
     """Explain the supported method and content types in plain text, since the caller is probably a person."""
-    text = f"call {exchange.path} with POST and one of these content types: {', '.join(_WIRE_FORMATS)}\n"
+    text = f"call {exchange.path} with POST and one of these content types: {', '.join(WIRE_FORMATS)}\n"
     headers = [
         ("content-type", "text/plain; charset=utf-8"),
-        ("accept-post", ", ".join(_WIRE_FORMATS)),
+        ("accept-post", ", ".join(WIRE_FORMATS)),
         ("allow", "POST"),
     ]
     await exchange.respond(415 if exchange.method == "POST" else 405, text.encode(), headers)

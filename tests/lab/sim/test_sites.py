@@ -8,7 +8,8 @@ from gossip_grpc.core.crdt.events import EventBuffer
 from gossip_grpc.core.writing import writes
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.check import run, run_seed
-from gossip_grpc.lab.sim.schedule import PROFILE_DEFAULTS, ScheduleError, format, parse  # noqa: A004
+from gossip_grpc.lab.sim.scenario import PROFILE_DEFAULTS
+from gossip_grpc.lab.sim.schedule import ScheduleError, format, parse  # noqa: A004  its name in the language
 from gossip_grpc.lab.sim.sites.generate import generate_sites
 from gossip_grpc.process.config.node_settings import PROFILES
 

@@ -13,7 +13,8 @@ from gossip_grpc.errors import RemoteError
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED, DOWN, PAUSED
 from gossip_grpc.lab.sim.host import START_UNIX_TIME, SimulatedHost
-from gossip_grpc.lab.sim.schedule import Action, parse
+from gossip_grpc.lab.sim.scenario import Action
+from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.lab.sim.stats import KIND_RUMOR
 from gossip_grpc.lab.sim.trace import TraceEvent, TraceRecorder
 

@@ -20,7 +20,8 @@ from gossip_grpc.core.sync.inbound import InboundDelta, check_records
 from gossip_grpc.errors import LocalError, Reason, RemoteError, UnreadableDigestError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.node.wire import common, digests, links
-from gossip_grpc.node.wire.records import MAX_UNIX_SECONDS, _ChunkBuilder, encode_records, split_by_slot
+from gossip_grpc.node.wire.record_kinds import MAX_UNIX_SECONDS
+from gossip_grpc.node.wire.records import _ChunkBuilder, encode_records, split_by_slot
 from tests.support import samples
 from tests.support.samples import (
     A,

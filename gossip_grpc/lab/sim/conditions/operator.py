@@ -4,7 +4,7 @@ from dataclasses import replace
 
 from gossip_grpc.errors import LocalError
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import Action, Profile
+from gossip_grpc.lab.sim.scenario import Action, Profile
 from gossip_grpc.lab.sim.world import World
 
 

@@ -19,7 +19,7 @@ from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.confirmations import Unconfirmed
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import COPY_VERBS
+from gossip_grpc.lab.sim.scenario import COPY_VERBS
 from gossip_grpc.lab.sim.world import World
 
 MAX_REJECTION = FINAL_ROUND_TIMEOUT + 1.0

@@ -28,7 +28,7 @@ from gossip_grpc.core.model.records import Dot, Kind, value_bytes_of
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sites.coordinator import REDIAL_ROUND_TRIPS
 from gossip_grpc.lab.sim.host import SimulatedHost
-from gossip_grpc.lab.sim.schedule import CLIENT_VERBS, SERIES_VERBS, Action
+from gossip_grpc.lab.sim.scenario import CLIENT_VERBS, SERIES_VERBS, Action
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.world import World
 

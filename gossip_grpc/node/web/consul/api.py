@@ -11,7 +11,7 @@ from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, Admiss
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, status_of
-from gossip_grpc.node.web.calls import CODES, HttpCaller, JsonCalls, read_body
+from gossip_grpc.node.web.calls import HttpCaller, JsonCalls, read_body
 from gossip_grpc.node.web.consul import keys
 from gossip_grpc.node.web.consul.blocking import BlockingQueries, parse_wait
 from gossip_grpc.node.web.consul.queries import read_with_room
@@ -19,6 +19,7 @@ from gossip_grpc.node.web.consul.requests import ConsulRequest
 from gossip_grpc.node.web.consul.results import Result, encode_error, list_content_headers, list_headers
 from gossip_grpc.node.web.consul.routes import PREFIX, ReadRoute, WriteRoute, find_routes
 from gossip_grpc.node.web.http import HttpExchange
+from gossip_grpc.node.web.wire_formats import CODES
 
 _STATUSES = {
     "invalid_argument": HTTPStatus.BAD_REQUEST,

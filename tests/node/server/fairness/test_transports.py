@@ -23,7 +23,7 @@ from gossip_grpc.node.server.access.admission import (
 from gossip_grpc.node.server.fairness import clients, fair_queue
 from gossip_grpc.node.server.transport.deadlines import CALL_RESOLUTION
 from gossip_grpc.node.server.transport.statuses import reason_of
-from gossip_grpc.node.web import calls, http
+from gossip_grpc.node.web import calls, http, wire_formats
 from tests.node.server.test_errors import told_by
 from tests.node.web.test_http import ask
 from tests.support.callers import Caller
@@ -207,7 +207,8 @@ async def test_one_thread_at_a_time_decodes_large_json(node, monkeypatch):
         return decode(*arguments, **options)
 
     monkeypatch.setattr(calls, "from_json", decode_slowly)
-    monkeypatch.setattr(calls, "THREAD_DECODE_MIN_BYTES", 1)
+    for module in (calls, wire_formats):
+        monkeypatch.setattr(module, "THREAD_DECODE_MIN_BYTES", 1)
     connections = [await send_http(node, KV + "Put", PUT_JSON) for _ in range(3)]
     await until(lambda: begun and find(node, "noisy").calls == 3)
     await ask(node.http_address, "/livez")  # time for further threads to begin
