@@ -990,7 +990,8 @@ async def test_overwrites_do_not_grow_the_file_beyond_its_content(tmp_path: Path
 @pytest.mark.real
 def test_two_processes_cannot_share_a_directory(directory: Path) -> None:
     code = (
-        "import sys; from gossip_grpc.node.storage.files import Directory; d = Directory(sys.argv[1]); d.lock(); "
+        "import sys; from gossip_grpc.node.storage.data_directory import Directory; "
+        "d = Directory(sys.argv[1]); d.lock(); "
         "print('locked', flush=True); sys.stdin.read()"
     )
     with subprocess.Popen(

@@ -199,14 +199,14 @@ async def test_a_page_of_500_keys_shows_no_half_of_a_batch(node):
 
 
 async def test_one_thread_at_a_time_decodes_large_json(node, monkeypatch):
-    release, begun, decode = threading.Event(), [], calls.from_json
+    release, begun, decode = threading.Event(), [], wire_formats.from_json
 
     def decode_slowly(*arguments, **options):
         begun.append(release.is_set())
         release.wait(DEADLINE)
         return decode(*arguments, **options)
 
-    monkeypatch.setattr(calls, "from_json", decode_slowly)
+    monkeypatch.setattr(wire_formats, "from_json", decode_slowly)
     for module in (calls, wire_formats):
         monkeypatch.setattr(module, "THREAD_DECODE_MIN_BYTES", 1)
     connections = [await send_http(node, KV + "Put", PUT_JSON) for _ in range(3)]

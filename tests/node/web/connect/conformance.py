@@ -6,8 +6,6 @@ The suite (connectrpc.com/conformance, built by Go) starts this module as the se
 also sends headers and trailers. No service of a node does, so this module adds them from outside.
 """
 
-# ruff: noqa: SLF001 - the suite wants trailers, which a node never sends
-
 import asyncio
 import json
 import os
@@ -30,7 +28,7 @@ from google.rpc.status_pb2 import Status
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport import statuses
-from gossip_grpc.node.web import calls, http
+from gossip_grpc.node.web import calls, http, wire_formats
 
 VERSION = "v1.0.7"
 PACKAGE = "connectrpc.conformance.v1"
@@ -170,7 +168,7 @@ class _Exchange(http.HttpExchange):
 
 def _with_trailers() -> None:
     """Let streams end with trailers, and errors have any status."""
-    end = calls._encode_trailer
+    end = wire_formats.encode_trailer
 
     def ending(form: Any, status: Status) -> bytes:
         trailers = _sent.get()["trailers"]
@@ -182,11 +180,11 @@ def _with_trailers() -> None:
             for name, value in trailers:
                 metadata.setdefault(name, []).append(value)
             found = json.loads(whole) | {"metadata": metadata}
-            return calls._encode_envelope(form, 0x02, json.dumps(found).encode())
+            return wire_formats.encode_envelope(form, 0x02, json.dumps(found).encode())
         lines = "".join(f"{name.lower()}: {value}\r\n" for name, value in trailers)
-        return calls._encode_envelope(form, 0x80, whole + lines.encode())
+        return wire_formats.encode_envelope(form, 0x80, whole + lines.encode())
 
-    calls._encode_trailer = ending
+    setattr(calls, "encode_trailer", ending)  # noqa: B010  the suite wants trailers, which a node never sends
 
     def status_of(error: ProtocolError) -> Status:
         if isinstance(error, _Error):
