@@ -49,3 +49,21 @@ async def test_a_shop_resolves_the_office_that_it_dials_and_all_resolve_a_public
     await office.renew("api", 1, address="10.0.0.1", ttl=3600), await b.renew("api", 2, address="1.1.1.1", ttl=3600)
     await agree(*sites)
     assert [sorted(one.port for one in await node.resolve("api")) for node in sites] == [[1, 2]] * 3
+
+
+async def test_a_shop_neither_ends_nor_hides_nor_tags_the_same_address_of_another(sites):
+    async def describe():
+        await agree(*sites)
+        return [[(one.tags, one.weight) for one in await node.resolve("till")] for node in (b, c)]
+
+    (_, b, c), till = sites, {"service": "till", "port": 80, "address": "192.168.1.10"}
+    await b.register_permanently(**till, tags=["b"], id="till", weight=1)
+    await agree(*sites)
+    await c.register_permanently(**till, tags=["c"], id="till", weight=2)
+    assert await describe() == [[(("b",), 1)], [(("c",), 2)]]
+    await b.start_maintenance(**till, reason="paper")
+    assert await describe() == [[], [(("c",), 2)]]
+    assert not await c.end_maintenance(**till)
+    await b.end_maintenance(**till)
+    await c.deregister(**till)
+    assert await describe() == [[(("b",), 1)], []]

@@ -9,6 +9,7 @@ older than what a client has seen. Any other query is *outdated*, and reads for 
 """
 
 import asyncio
+import time
 from collections.abc import Hashable
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
@@ -30,8 +31,9 @@ disagree behind a load balancer."""
 MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
 """Seconds before the next read, after a change that has left the result as it was."""
 
-MAX_WRITE_STEP = 0.005
-"""Seconds for which a group writes responses, before the node does other work."""
+MAX_WRITES_PER_STEP = 1_024
+"""Responses in one iteration of the event loop, which take about 25 ms. Between two steps the clients' next requests
+arrive, and delay the other responses."""
 
 
 def parse_wait(request: ConsulRequest) -> float:
@@ -137,11 +139,11 @@ class _Group:
             await self._wake(list(self.waiters))
 
     async def _follow(self, reservation: Reservation) -> None:
-        query, loop, node = self._query, asyncio.get_running_loop(), self._request.node
+        query, node = self._query, self._request.node
         assert query.follow is not None  # noqa: S101  other endpoints reject `index`
         async with aclosing(query.follow()) as changes:
             async for readers in changes:
-                began, version = loop.time(), self.version
+                began, version = time.monotonic(), self.version
                 if version is None or query.read_locally is None or not node.sync_state.has_majority:
                     await self._read_and_answer(reservation)
                 # The deciding member may still lack a write that this node has, and its arrival there is no event here.
@@ -151,7 +153,7 @@ class _Group:
                         await asyncio.sleep(pause)
                         pause = min(2 * pause, MAX_PAUSE)
                 if self.version == version:
-                    shortest = max(MIN_PAUSE, 4 * (loop.time() - began))
+                    shortest = max(MIN_PAUSE, 4 * (time.monotonic() - began))
                     await asyncio.sleep(fan_out_pause(readers, shortest, MAX_PAUSE))
 
     async def _differs(self, read: Read, reservation: Reservation) -> bool:
@@ -175,12 +177,10 @@ class _Group:
 
     async def _answer(self, waiters: list[_Waiter], result: Result) -> None:
         """Send a result to each waiter that has room for it. Their tasks have much more to do, so they wake later."""
-        loop, size = asyncio.get_running_loop(), len(result.body)
-        step_end, form, data = loop.time() + MAX_WRITE_STEP, None, b""
-        for waiter in waiters:
-            if loop.time() > step_end:
+        size, form, data = len(result.body), None, b""
+        for count, waiter in enumerate(waiters, 1):
+            if count % MAX_WRITES_PER_STEP == 0:
                 await asyncio.sleep(0)
-                step_end = loop.time() + MAX_WRITE_STEP
             exchange, room = waiter.exchange, waiter.reservation
             is_due = waiter in self.waiters and not (waiter.is_answered or result.version.has_index(waiter.index))
             if not (is_due and room.try_reserve(size)):

@@ -1,7 +1,8 @@
 """The endpoints under `catalog/` and `health/`. They are read from the node's own replica."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from functools import partial
+from operator import itemgetter
 
 from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
@@ -43,7 +44,7 @@ def query_node(request: ConsulRequest) -> Query:
 
 def query_node_checks(request: ConsulRequest) -> Query:
     def describe(found: list[Instance], _: _Units) -> list[Document]:
-        return [documents.describe_check(one) for one in found if one.node_id == request.name]
+        return _describe_checks(one for one in found if one.node_id == request.name)
 
     return _query_instances(request, "", describe)
 
@@ -83,7 +84,7 @@ def query_health(request: ConsulRequest) -> Query:
 
 def query_checks(request: ConsulRequest) -> Query:
     service = instances.check_service(request.name)
-    return _query_instances(request, service, lambda found, _: list(map(documents.describe_check, found)))
+    return _query_instances(request, service, lambda found, _: _describe_checks(found))
 
 
 def query_state(request: ConsulRequest) -> Query:
@@ -91,7 +92,7 @@ def query_state(request: ConsulRequest) -> Query:
         raise LocalError(f"the state is {request.name[:40]!r}; expected one of {', '.join(_STATES)}")
 
     def describe(found: list[Instance], _: _Units) -> list[Document]:
-        return [documents.describe_check(one) for one in found if request.name in ("any", documents.status_of(one))]
+        return _describe_checks(one for one in found if request.name in ("any", documents.status_of(one)))
 
     return _query_instances(request, "", describe)
 
@@ -106,6 +107,7 @@ def _query_instances(request: ConsulRequest, service: str, describe: _Describe) 
         pages = await request.list_pages("DiscoveryService/List", asked)
         listed = [one for page in pages for one in page.instances if not one.is_foreign]
         found = [one for one in listed if instances.is_selected(one, tags, include_unhealthy=not only_passing)]
+        found.sort(key=lambda one: (one.node_id, documents.id_of(one)))  # as Consul does
         # After its own restart, a node lists instances as unhealthy only because it has not checked them yet.
         is_unchecked = only_passing and not found and _has_returning_instances(request, service, tags)
         if is_unchecked or any(page.is_incomplete for page in pages):
@@ -118,6 +120,10 @@ def _query_instances(request: ConsulRequest, service: str, describe: _Describe) 
 def _has_returning_instances(request: ConsulRequest, service: str, tags: frozenset[str]) -> bool:
     node = request.node
     return assess_list(node.engine, node.driver.now(), service, lambda one: tags.issubset(one.tags)).returning > 0
+
+
+def _describe_checks(found: Iterable[Instance]) -> list[Document]:
+    return sorted(map(documents.describe_check, found), key=itemgetter("Node", "CheckID"))
 
 
 def _describe_nodes(request: ConsulRequest, found: list[Instance]) -> dict[str, Document]:

@@ -55,9 +55,9 @@ async def test_the_weights_of_both_apis_keep_their_ratios(node: Node) -> None:
     await register(node, port=1, ID="usual", Tags=["v1"])
     await register(node, port=2, ID="large", Weights={"Passing": 3, "Warning": 1})
     await node.renew("web", 3, address="127.0.0.1")
-    assert await list_weights() == [1, 3, 1]
+    assert await list_weights() == [3, 1, 1]
     await node.renew("web", 4, address="127.0.0.1", weight=5)
-    assert (await list_weights(), await list_weights("tag=v1")) == ([20, 60, 20, 1], [20])
+    assert (await list_weights(), await list_weights("tag=v1")) == ([60, 20, 20, 1], [20])
     assert [one.weight async for one in node.instances()] == [100, 300, 100, 5]
 
 
