@@ -115,12 +115,20 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 	if wait == 0 {
 		lastResponse = callTimeout
 	}
+	waiter := h.client.lockWaiters.join(request.Name)
+	defer waiter.leave()
+	if err := waiter.awaitTurn(ctx, wait); err != nil {
+		return err
+	}
 	for hasWarned := false; ; {
 		sentAt := time.Now()
-		waitEnd := min(wait, sentAt.Sub(begunAt)+maxLockCallWait)
+		waitEnd, tryInterval := min(wait, sentAt.Sub(begunAt)+maxLockCallWait), waiter.beginCall()
+		if tryInterval > 0 {
+			waitEnd = min(wait, sentAt.Sub(begunAt))
+		}
 		updateTimes := func() { // a waiter that moves to another node keeps its turn only with its present age
 			age := time.Since(begunAt)
-			request.Age, request.Wait, request.KeepPlace = durationpb.New(age.Truncate(time.Millisecond)), nil, waitEnd < wait
+			request.Age, request.Wait, request.KeepPlace = durationpb.New(age.Truncate(time.Millisecond)), nil, age < waitEnd && waitEnd < wait
 			if age < waitEnd {
 				request.Wait = durationpb.New((waitEnd - age).Truncate(time.Millisecond) + time.Millisecond)
 			}
@@ -147,7 +155,7 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 			h.client.config.Logger.Warn("gossip: still trying to acquire a lock", "name", request.Name, "error", err)
 			hasWarned = true
 		}
-		if !sleep(ctx, min(minAcquisitionInterval-time.Since(sentAt), left)) {
+		if !sleep(ctx, min(max(tryInterval, minAcquisitionInterval)-time.Since(sentAt), left)) {
 			if isHeld {
 				return withEffect(status.FromContextError(ctx.Err()).Err(), h.mayHold)
 			}

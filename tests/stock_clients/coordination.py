@@ -13,6 +13,7 @@ from collections import Counter
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.client.lock_waiters import MAX_CALLS_PER_LOCK
 from gossip_grpc.client.operations.locks import release_lock, wait_for_change
 from gossip_grpc.core.conditional_call import unknown_outcome_error
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
@@ -27,6 +28,9 @@ from tests.support.processes import DEADLINE, NodeProcess, settle
 from tests.support.releases import unpack
 
 TTL = 3
+CROWD = 1_100
+"""More calls than a connection carries."""
+
 SIGNAL_DELAY = 0.5
 """Seconds in which a program on a busy machine reports the loss of its hold."""
 
@@ -124,6 +128,35 @@ async def test_waiters_take_over_in_the_order_of_their_arrival_without_polling(n
         assert await holder.program.call("holds", holder.gate) == ["false"]
     assert tokens == sorted(set(tokens))
     assert calls["lock"] <= (len(tokens) + 1) * (1 + (time.monotonic() - begun_at) / 10), "the waiters poll"
+
+
+async def test_more_waiters_than_a_connection_carries_keep_out_no_renewal_and_no_release(node, connect):
+    for program in await connect(node.client_address):
+        holder = await request_lock(program).expect("held")
+        waiting = [request_lock(program) for _ in range(CROWD)]
+        await wait_for_waiters(node, program.name, MAX_CALLS_PER_LOCK)
+        await asyncio.sleep(TTL + 1)
+        for _ in range(2 * MAX_CALLS_PER_LOCK):
+            await holder.finish("released")
+            await until(lambda: any(task.responses for task in waiting))  # noqa: B023
+            [holder] = [task for task in waiting if task.responses]
+            waiting.remove(holder)
+
+
+async def test_a_client_that_waits_for_very_many_locks_keeps_its_hold_and_gets_the_last_of_them(start_node, connect):
+    node, names = await start_node("a"), [f"shard/{number}" for number in range(CROWD)]
+    async with node.client() as client, contextlib.AsyncExitStack() as others:
+        for name in names:
+            await others.enter_async_context(client.lock(name, ttl=60))
+        for program in await connect(node.client_address):
+            async with client.lock("last"):
+                *_, last = [request_lock(program, name, wait=10 * TTL) for name in [*names, "last"]]
+                await wait_for_waiters(client, names[0], 1)
+                holder = await request_lock(program, ttl=2 * TTL).expect("held")
+                await asyncio.sleep(2 * TTL + 1)
+                await holder.finish("released")
+            await (await last.expect("held")).finish("released")
+            await program.call("close", "client")
 
 
 async def test_a_grant_after_a_wait_longer_than_the_ttl_is_valid_at_once(node, connect, calls):

@@ -16,6 +16,7 @@ import {
   startStopwatch,
   TRUSTED_SHARE,
 } from "./lock-renewals.js";
+import { Waiter } from "./lock-waiters.js";
 import { checkOptions } from "./options.js";
 import { createScope, pause } from "./waiting.js";
 
@@ -169,7 +170,9 @@ export async function runLocked<T>(
   const { ttl = 15_000, wait = Infinity } = options;
   const begunAt = performance.now();
   const claim = { name, holder: randomUUID(), ttl, elapsed: () => performance.now() - begunAt, mayHold: false };
-  const hold = await acquire(connection, claim, options).catch(async (error) => {
+  const waiter = new Waiter(connection, name);
+  const acquisition = acquire(connection, claim, waiter, options).finally(() => waiter.leave());
+  const hold = await acquisition.catch(async (error) => {
     if (claim.mayHold) await withdraw(connection, claim, wait ? wait + WITHDRAWAL_MARGIN - claim.elapsed() : Infinity);
     throw error;
   });
@@ -199,7 +202,12 @@ async function withdraw(connection: Connection, claim: Claim, milliseconds: numb
 }
 
 /** Follows the steps in lock.proto. */
-async function acquire(connection: Connection, claim: Claim, options: LockOptions): Promise<RenewedHold> {
+async function acquire(
+  connection: Connection,
+  claim: Claim,
+  waiter: Waiter,
+  options: LockOptions,
+): Promise<RenewedHold> {
   const { name, holder, ttl, elapsed } = claim;
   const { value, wait = Infinity, limit = 1, signal } = options;
   const { timeout } = connection.settings;
@@ -214,13 +222,18 @@ async function acquire(connection: Connection, claim: Claim, options: LockOption
     const times = {
       age: durationFromMs(Math.floor(age)),
       wait: age < waitEnd ? durationFromMs(Math.ceil(waitEnd - age)) : undefined,
+      keepPlace: age < waitEnd && waitEnd < wait,
     };
-    return { name, holder, ttl: durationFromMs(Math.ceil(ttl)), value, limit, keepPlace: waitEnd < wait, ...times };
+    return { name, holder, ttl: durationFromMs(Math.ceil(ttl)), value, limit, ...times };
   }
 
+  await waiter.awaitTurn(wait, signal);
+  signal?.throwIfAborted();
   for (let hasWarned = false; ;) {
     const sinceSent = startStopwatch();
-    const waitEnd = Math.min(wait, elapsed() + MAX_CALL_WAIT);
+    const tryInterval = waiter.beginCall();
+    const interval = Math.max(tryInterval, MIN_ACQUISITION_INTERVAL);
+    const waitEnd = Math.min(wait, elapsed() + (tryInterval ? 0 : MAX_CALL_WAIT));
     const deadline = Date.now() + Math.ceil(Math.min(waitEnd + timeout, lastResponse) - elapsed());
     try {
       // A waiter that moves to another node keeps its turn only with its present age.
@@ -243,7 +256,7 @@ async function acquire(connection: Connection, claim: Claim, options: LockOption
       if (!(isHeld || isOutage(connection, error)) || elapsed() >= wait) throw error;
       if (!isHeld && !hasWarned) connection.settings.warn(`still trying to acquire the lock ${name}: ${error.message}`);
       hasWarned ||= !isHeld;
-      await pause(Math.max(Math.ceil(Math.min(MIN_ACQUISITION_INTERVAL - sinceSent(), wait - elapsed())), 0), signal);
+      await pause(Math.max(Math.ceil(Math.min(interval - sinceSent(), wait - elapsed())), 0), signal);
     }
   }
 }

@@ -40,6 +40,7 @@ final class Connection {
 
   /** Runs the search, the streams and the listeners. It is never shut down, because listeners must still learn of the close. */
   final Executor threads = new ThreadPoolExecutor(0, Integer.MAX_VALUE, 5, TimeUnit.SECONDS, new SynchronousQueue<>(), Connection::newThread);
+  final LockWaiters lockWaiters = new LockWaiters();
   final Waits waits = new Waits(Connection::newThread);
 
   private final Settings settings;

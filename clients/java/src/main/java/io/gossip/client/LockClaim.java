@@ -52,10 +52,18 @@ final class LockClaim {
 
   /** Follows the steps in lock.proto. */
   HeldLock acquire() {
+    try (var waiter = connection.lockWaiters.join(request.getName())) {
+      waiter.awaitTurn(giveUpAt);
+      return callUntilHeld(waiter);
+    }
+  }
+
+  private HeldLock callUntilHeld(LockWaiters.Waiter waiter) {
     for (boolean hasWarned = false; ; ) {
       var sinceSent = new Stopwatch();
+      long tryInterval = waiter.beginCall();
       try {
-        var response = tryAcquire();
+        var response = tryAcquire(tryInterval == 0 ? MAX_CALL_WAIT : Duration.ZERO);
         var waited = (long) (HeldLock.TRUSTED_SHARE * Times.toDuration(response.getWaited()).toNanos());
         var hold = new HeldLock(connection, this, response.getHold(), sinceSent.startLater(waited));
         if (hold.check() > hold.share(HeldLock.RENEWAL_SHARE)) { // a slow grant is repeated, which renews it
@@ -73,14 +81,14 @@ final class LockClaim {
           Connection.LOG.log(WARNING, "still trying to acquire the lock " + request.getName() + ": " + error.getMessage());
           hasWarned = true;
         }
-        long pause = MIN_ACQUISITION_INTERVAL_MILLIS - NANOSECONDS.toMillis(sinceSent.elapsedNanos());
+        long pause = Math.max(tryInterval, MIN_ACQUISITION_INTERVAL_MILLIS) - NANOSECONDS.toMillis(sinceSent.elapsedNanos());
         Times.pause(Math.max(Math.min(pause, giveUpAt.timeRemaining(MILLISECONDS) + 1), 0));
       }
     }
   }
 
-  private LockServiceLockResponse tryAcquire() {
-    Deadline waitEnd = giveUpAt.minimum(Times.after(MAX_CALL_WAIT));
+  private LockServiceLockResponse tryAcquire(Duration callWait) {
+    Deadline waitEnd = giveUpAt.minimum(Times.after(callWait));
     Deadline deadline = lastResponseAt.minimum(Times.forCall(timeout.plusNanos(Math.max(waitEnd.timeRemaining(NANOSECONDS), 0))));
     var context = Context.current().withValue(NEXT_ATTEMPT, () -> buildRequest(waitEnd));
     Context previous = context.attach();
