@@ -26,6 +26,9 @@ lazy from gossip_grpc.client.calls import ClientCall, Listing
 lazy from gossip_grpc.process.runtime.fork_safety import use_system_resolver
 lazy from gossip_grpc.process.security import CertificateFiles, ClusterKeyFile, Source
 
+# The annotation of a field is evaluated, which would resolve a lazy import. An alias is not.
+type _Session = Session
+
 _SECURITY_OPTIONS = {
     "cluster_key_file": "Cluster key, if the nodes use one.",
     "tls_ca": "PEM file of trusted CAs, instead of a cluster key.",
@@ -49,7 +52,7 @@ class SharedOptions:
     address: tuple[str, ...] | None = None
     timeout: float | None = None
     output: str = "table"
-    session: Session | None = None
+    session: _Session | None = None
     copies: int = 0
     cluster_key_file: str | None = None
     tls_ca: str | None = None

@@ -26,6 +26,9 @@ lazy from gossip_grpc.lab.epidemics import plots, theory
 lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
 lazy from gossip_grpc.lab.epidemics.rumor import Rules, RumorResult, simulate
 
+# The annotation of a field is evaluated, which would resolve a lazy import. An alias is not.
+type _Result = RumorResult
+
 MEASURES = ("residue", "traffic", "t_ave", "t_last")
 MAX_NODES = 10_000_000
 
@@ -35,7 +38,7 @@ class _RumorCase:
     """One set of parameters and its result."""
 
     parameters: dict[str, Any]
-    outcome: RumorResult
+    outcome: _Result
 
     def predict_residue(self) -> tuple[str, float] | None:
         """The formula for the residue, and its value. Only push has one."""

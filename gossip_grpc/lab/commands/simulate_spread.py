@@ -29,6 +29,10 @@ lazy from gossip_grpc.lab.epidemics.plots import Panel, Series
 lazy from gossip_grpc.lab.epidemics.spread import SpreadResult, SpreadSetup, simulate
 lazy from gossip_grpc.lab.epidemics.topology import InvalidTopologyError, PartnerKind, Topology, check_parameters
 
+# The annotation of a field is evaluated, which would resolve a lazy import. An alias is not.
+type _Setup = SpreadSetup
+type _Result = SpreadResult
+
 TOPOLOGIES = ("complete", "ring", "grid", "random-regular", "small-world", "zones")
 SELECTORS = ("random", "round-robin", "hypercube", "zone-aware")
 MAX_NODES = 10_000_000
@@ -44,8 +48,8 @@ class _SpreadCase:
     """One set of parameters and its result."""
 
     parameters: dict[str, Any]
-    setting: SpreadSetup
-    outcome: SpreadResult
+    setting: _Setup
+    outcome: _Result
 
     @property
     def rounds(self) -> float:

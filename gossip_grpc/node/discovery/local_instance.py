@@ -11,6 +11,9 @@ from gossip_grpc.node.discovery import instances, merge
 from gossip_grpc.node.discovery.labels import with_tags_of
 lazy from gossip_grpc.node.discovery.checks import CheckPlan
 
+# The annotation of a field is evaluated, which would resolve a lazy import. An alias is not.
+type _Plan = CheckPlan
+
 TTL_CLAIM, RECONNECT_CLAIM = "time to live", "reconnect"
 """Holders that are not calls: an instance's TTL, which is infinite for a permanent registration, and the grace
 period in which its client reconnects."""
@@ -39,7 +42,7 @@ class InstanceClaim(NamedTuple):
     """
 
     instance: discovery_pb2.Instance
-    check: CheckPlan | None
+    check: _Plan | None
     check_spec: object
     caller: str = ""
     holder_ids: frozenset[int] = frozenset([merge.UNNAMED_HOLDER])
@@ -93,7 +96,7 @@ AWAITING_HOLDER = Health(cause=UNCONFIRMED, cause_code=instances.UNVERIFIED)
 class ActiveCheck:
     """A health check that should be running. It is replaced whenever the check must start over."""
 
-    plan: CheckPlan
+    plan: _Plan
     spec: object
 
 

@@ -37,11 +37,13 @@ IN_THREAD = {
 
 
 def list_used_lazy_names(source):
-    """Annotations are never evaluated, so they do not count."""
+    """Annotations and type aliases are never evaluated, so they do not count."""
     tree = ast.parse(source)
     lazy = {one.asname or one.name for node in ast.walk(tree) if getattr(node, "is_lazy", False) for one in node.names}
     for node in ast.walk(tree):
         node.annotation = node.returns = None
+        if isinstance(node, ast.TypeAlias):
+            node.value = None
     return lazy & {node.id for node in ast.walk(tree) if isinstance(node, ast.Name)}
 
 
