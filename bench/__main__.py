@@ -7,6 +7,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 
 from bench import (
+    blocking_queries,
     branches,
     browsing,
     children,
@@ -55,6 +56,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         write_budget.BENCHMARK,
         # Many clients
         *fleet.BENCHMARKS,
+        blocking_queries.BENCHMARK,
         large_values.BENCHMARK,
         # Memory, disk and large data
         memory.BENCHMARK,

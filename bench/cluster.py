@@ -40,6 +40,7 @@ class NodeProcess:
         self.node_id = node_id
         self.peer_address = ""
         self.client_address = ""
+        self.http_address = ""
         self.wrapper: Sequence[str] = ()  # a command that executes the node, such as prlimit
         self.suspicions = 0  # how often it has logged that a member is suspect or dead
         self.client: AsyncClient
@@ -125,6 +126,7 @@ class NodeProcess:
                 event = json.loads(line)
                 if event["event"] == "node started":
                     self.peer_address, self.client_address = event["peer_address"], event["client_address"]
+                    self.http_address = event.get("http_address", "")
                     return
         raise RuntimeError(f"{self.node_id} ended at its start:\n{self.log}")
 

@@ -87,6 +87,12 @@ NODES: dict[str, Callable[[], Sequence[str]]] = {
 """For each system, a function that builds its program and returns the command that starts a node."""
 
 
+def consul() -> str:
+    """The path of Consul, which `make test-consul` installs."""
+    installed = ROOT / ".tools" / "consul" / "bin" / "consul"
+    return str(installed) if installed.exists() else _tool("consul")
+
+
 def server(name: str) -> str:
     """The path of a server that is installed from a Debian package."""
     found = shutil.which(name)  # not in .tools, where the Kubernetes tests put an older and slower etcd
