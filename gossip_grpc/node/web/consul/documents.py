@@ -36,12 +36,13 @@ def status_of(instance: Instance) -> str:
 
 def describe_node(member: Member, datacenter: str) -> Document:
     host = addresses.parse(member.peer_address).host if member.peer_address else ""
+    kinds = ("", "_ipv6" if ":" in host else "_ipv4") if addresses.is_ip(host) else ("",)
     return {
         "ID": "",
         "Node": member.node_id,
         "Address": host,
         "Datacenter": datacenter,
-        "TaggedAddresses": {"lan": host, "wan": host},
+        "TaggedAddresses": {network + kind: host for network in ("lan", "wan") for kind in kinds},
         "Meta": {"zone": member.zone} if member.zone else {},
     }
 
