@@ -60,6 +60,7 @@ class Connector:
     Attributes:
         user_channel: the application's own channel, which is used instead of dialling, and is never closed.
         has_node_state: whether the client has left state at its node, so that it makes no optional move.
+        has_fixed_credentials: whether no credential comes from a file.
         introduction: the metadata with the client's name.
         closed: set when the client is closed.
     """
@@ -94,6 +95,7 @@ class Connector:
         self._certificates = None if security is None else ReloadingCredentials(security)
         self._token_file = None if isinstance(token, str) else ReloadingValue(TokenFile(os.fspath(token)))
         self._token = check_token(token, "token") if isinstance(token, str) and token else ""
+        self.has_fixed_credentials = self._certificates is None and self._token_file is None
         self._reload_at = 0.0
         self._reload_problems: list[str] = []
 
@@ -105,11 +107,11 @@ class Connector:
     @property
     def can_reload(self) -> bool:
         """Whether the credentials come from files, and so may change."""
-        return self.user_channel is None and (self._certificates is not None or self._token_file is not None)
+        return self.user_channel is None and not self.has_fixed_credentials
 
     def reload_credentials(self) -> None:
         """Reload changed certificates and tokens, if a check is due. Invalid files are logged once, and ignored."""
-        if (now := time.monotonic()) < self._reload_at:
+        if self.has_fixed_credentials or (now := time.monotonic()) < self._reload_at:
             return
         self._reload_at = now + CREDENTIALS_POLL_INTERVAL
         problems = []

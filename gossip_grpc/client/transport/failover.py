@@ -224,6 +224,13 @@ class Attempts:
         InvalidArgumentError: the call targets one specific node, but the client has several addresses.
     """
 
+    # These defaults are in the class, because most calls never change them.
+    _seen_refusals = math.inf  # when the call began to wait for the throttle
+    _started_at: float | None = None
+    _tried: frozenset[Target] = frozenset()  # in the current pass
+    _excluded: frozenset[Target] = frozenset()
+    _rounds = 0
+
     def __init__(
         self,
         targets: Targets,
@@ -238,7 +245,6 @@ class Attempts:
         is_stream: bool = False,
     ) -> None:
         self._is_stream = is_stream or patient
-        self._seen_refusals = math.inf  # when the call began to wait for the throttle
         self._breaker = breaker
         self._may_back_off = breaker is None or (waits_for_restart and breaker.has_served)
         self._targets = targets
@@ -247,11 +253,7 @@ class Attempts:
         self._patient = patient
         self._request = request
         self._idempotent = idempotent
-        self._started_at: float | None = None
-        self._tried: set[Target] = set()  # in the current pass
-        self._excluded: set[Target] = set()
         self._retry_not_before: dict[Target, float] = {}  # when each node's retry delay ends
-        self._rounds = 0
         self._failures: list[tuple[Target, Failure]] = []
         if len(targets) > 1 and is_node_local(request):
             raise invalid_argument(
@@ -290,7 +292,7 @@ class Attempts:
             backoff = self._next_backoff(now) if self._may_back_off else None
             if backoff is None or backoff >= left:
                 raise self.final_error()
-            self._tried.clear()
+            self._tried = frozenset()
             self._rounds += 1
             return NextStep(None, backoff)
         fresh = [node for node in ready if node.avoided_until <= now]
@@ -347,9 +349,9 @@ class Attempts:
             self._targets.report_failure(target, failure.retry_after or 0.0)
         if not self._retries or (failure_class is FailureClass.UNKNOWN and not self.can_retry()):
             raise self.final_error()
-        self._tried.add(target)
+        self._tried |= {target}
         if failure_class is FailureClass.ELSEWHERE and not self._patient:
-            self._excluded.add(target)
+            self._excluded |= {target}
         if failure.retry_after:
             # A full node gives all its clients the same delay, and they must not return together.
             delay = add_jitter(2 * failure.retry_after) if failure.is_overload else failure.retry_after

@@ -157,7 +157,8 @@ class ConnectionPool(ABC):
         """
         self.connector.check_open()
         if (connection := self._connections.get(target)) is not None:
-            if connection.settings == self.connector.settings_for(target):
+            is_unchanged = self.connector.has_fixed_credentials and connection.settings.resolved == target.resolved
+            if is_unchanged or connection.settings == self.connector.settings_for(target):
                 return connection
             self.discard_connection(connection)
             del connection  # so that the channel can be closed
