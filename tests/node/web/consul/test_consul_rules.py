@@ -147,6 +147,19 @@ async def test_a_query_without_room_for_its_response_gets_it_later(node: Node, m
     assert [reply.body for reply in await asyncio.gather(*waiting)] == [value] * 3
 
 
+async def test_queries_that_read_nothing_stay_within_the_budget(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(response_budget, "MAX_RESPONSE_BYTES", 4 << 20)
+    writers = [(await connect(node.http_address))[1] for _ in range(12)]
+    for writer in writers:
+        writer.write(b"GET /v1/kv/a?stale&index=1 HTTP/1.1\r\nhost: localhost\r\n\r\n")
+    await until(lambda: count_waiting(node) == 12)
+    await node.kv.put("a", "v" * 900_000)
+    await until(lambda: count_waiting(node) == 0)
+    assert node.running.clients.responses.used <= 4 << 20
+    for writer in writers:
+        writer.transport.abort()
+
+
 async def test_a_query_outlasts_the_equal_one_before_it_and_keeps_its_connection(node: Node) -> None:
     first = await block(node, "kv/a?raw&", await get(node, "kv/a"))
     reader, writer = await connect(node.http_address)
