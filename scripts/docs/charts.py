@@ -15,7 +15,6 @@ CHARTS = {
     "failures": (
         "Seconds until all survivors of 18 hosts detect a failure (lower is better)",
         {
-            "a killed process, s": "killed process",
             "a silent host, s": "silent host",
             "a hung process, s": "hung process",
             "a third of the hosts silent, s": "a third silent",
@@ -53,12 +52,6 @@ def read_table(name: str) -> dict[str, list[str]]:
     }
 
 
-def read_cell(name: str, row: str, column: str) -> str:
-    """One figure of a benchmark's table, as text."""
-    table = read_table(name)
-    return table[row][table[""].index(column)]
-
-
 def draw_chart(name: str, path: Path) -> None:
     """Draw one panel for each selected row, with a bar for each system."""
     (title, panels), table = CHARTS[name], read_table(name)
@@ -75,41 +68,11 @@ def draw_chart(name: str, path: Path) -> None:
     _save_figure(figure, name, path)
 
 
-def draw_hit_cost(path: Path) -> None:
-    """Draw the CPU time of a hit over the request rate. A line ends at the highest rate that its system reached."""
-    table = read_table("site-rates")
-    rows = {_parse_number(label.split()[0]): cells for label, cells in table.items() if label[:1].isdigit()}
-    rows[100] = [read_cell("site", "CPU time per hit, µs", column) for column in table[""]]
-    rows = dict(sorted(rows.items()))
-    figure = Figure(figsize=(8, 3.2), layout="constrained")
-    axes = figure.subplots()
-    for column, (name, colour) in enumerate(zip(table[""], ("#999999", "#0072b2", "#009e73"), strict=True)):
-        highest = _parse_number(table["highest rate reached, hits/s"][column])
-        costs = [_parse_number(cells[column]) for cells in rows.values()]
-        label = f"gossip+embedded://, {name}" if column else name
-        axes.loglog([min(rate, highest) for rate in rows], costs, "o-", color=colour, label=label)
-    axes.set_title("CPU time per rate limit hit, all processes (lower is better)", fontsize=11)
-    axes.set(
-        xlabel="requests a second, over eight workers", ylabel="µs", xticks=list(rows), yticks=[30, 100, 300, 1000]
-    )
-    for axis in (axes.xaxis, axes.yaxis):
-        axis.set_major_formatter("{x:,.0f}")
-    axes.minorticks_off()
-    axes.spines[["top", "right"]].set_visible(False)
-    axes.legend(frameon=False)
-    _save_figure(figure, "hits", path)
-
-
-def _parse_number(cell: str) -> float:
-    return float(cell.replace(",", ""))
-
-
 def _save_figure(figure: Figure, name: str, path: Path) -> None:
     with mpl.rc_context({"svg.fonttype": "none", "svg.hashsalt": name}):
         figure.savefig(path, metadata={"Date": None})
 
 
 if __name__ == "__main__":
-    draw_hit_cost(DOCS / "images" / "hits.svg")
     for benchmark in CHARTS:
         draw_chart(benchmark, DOCS / "images" / f"{benchmark}.svg")
