@@ -185,6 +185,11 @@ async def measure_costs(size: int, others: int, runs: int) -> dict[str, Cost]:
                 service, _, method = name.partition(".")
                 if method.startswith(("Delete", "Remove", "Reset", "Deregister")) or name == "KeyValueService.List":
                     await _write_data(node, "own", size, [service])
+                if method == "Heartbeat":
+                    instance = {"service": "beating", "address": "127.0.0.1", "port": 1}
+                    checked = instance | {"check": {"heartbeat": "3600s"}}
+                    await prepare("DiscoveryService.Register", registration=checked, ttl="0s", is_permanent=True)()
+                    return prepare(name, **instance)
                 if method == "Unlock":
                     hold = {"name": "own/released", "holder": str(time.monotonic_ns())}  # each hold needs a new ID
                     return prepare(name, **hold, token=(await prepare("LockService.Lock", **hold)()).hold.token)
