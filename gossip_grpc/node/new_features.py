@@ -8,8 +8,8 @@ def require_upgraded_members(store: Store, feature: str) -> None:
     """Raise LocalError while a member runs the last release. One that is down counts too, because it may return."""
     if store.marks.outdated:
         name = min(store.marks.outdated)
-        remedy = f", or remove it with `gossip-grpc members forget {name}`" if name in store.leases.down else " first"
+        state = ". It is down, and may be restarting" if name in store.leases.down else ""
         raise LocalError(
-            f"{feature} needs a release after 0.12.0 at every member; upgrade {name}{remedy}",
+            f"{feature} needs a release after 0.12.0 at every member; upgrade {name} first{state}",
             reason=Reason.INCOMPATIBLE_PROTOCOL,
         )

@@ -78,6 +78,19 @@ def test_new_disks_are_no_quorum_even_with_all_names():
         assert "lack the disks of n2, n3" in describe_problems(world, name)
 
 
+@pytest.mark.parametrize(
+    "stops",
+    ["at 3s leave n2 disk; at 3s leave n3 disk", "at 3s crash n2 disk; at 3s crash n3 disk", "at 3s cut n1 | n2 n3"],
+)
+def test_no_error_advises_forgetting_voters_that_may_only_be_restarting(stops):
+    world = play(f"{DECLARED}; {stops}", 20.0)
+    error = reject(world, "n1")
+    assert error.reason == Reason.NO_MAJORITY
+    assert "may only be restarting" in str(error)
+    assert "forget" not in str(error)
+    assert "wait for any that is restarting" in describe_problems(world, "n1")
+
+
 def test_the_advice_is_to_start_a_stopped_voter_before_forgetting_a_lost_one():
     world = play(f"{DECLARED}; at 3s crash n2 disk; {wipe(3, 'n3')}", 20.0)
     advice = "lack the disks of n2, n3. Start each node that still has its disk, which may be enough"

@@ -136,7 +136,8 @@ def test_the_advice_works_after_a_node_without_settings_has_retired():
     for step in ("declare n2", "reload n2"):
         act(world, step)
     run(world, 2.0)
-    assert "members forget --absent" in str(reject(world, "n2"))
+    assert "gossip-grpc status" in str(reject(world, "n2"))
+    assert "members forget --absent" in describe_problems(world, "n2")
     run(world, MAX_LOCK_TTL / 1000)
     act(world, "forget-absent n2")
     run(world, 2.0)

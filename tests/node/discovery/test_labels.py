@@ -117,6 +117,13 @@ async def test_nothing_new_is_accepted_beside_a_member_of_the_last_release(node,
     assert sorted([one.port async for one in node.instances()]) == [1, 3]
 
 
+async def test_nobody_is_advised_to_forget_a_member_that_is_down_for_its_upgrade(node):
+    node.engine.store.marks.outdated.add("old")
+    node.engine.store.leases.down.add("old")
+    with pytest.raises(GossipError, match=r"upgrade old first\. It is down, and may be restarting$"):
+        await node.register_permanently("web", 2)
+
+
 async def test_a_host_name_is_listed_as_it_is_and_dns_follows_its_address(names):
     async with cluster(2, dns_listen="127.0.0.1:0") as (a, b):
         await a.renew("db", 5432, address="DB.example.", ttl=3600)

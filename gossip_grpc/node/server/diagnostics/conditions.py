@@ -55,8 +55,9 @@ def _explain_rejection(engine: Engine, now: float) -> str:
         return f"it knows no voters, and initial_voters differs at {join_names(others)}. Give each node the same list"
     if absent := rules.list_unreached():
         return (
-            "it reaches no majority of its site's voters. Start them, or remove those that will not return with "
-            f"`gossip-grpc members forget NAME`. It does not reach {join_names(absent)}"
+            "it reaches no majority of its site's voters. Start them, and wait for any that is restarting. Remove "
+            "only those that will never return, with `gossip-grpc members forget NAME`. It does not reach "
+            f"{join_names(absent)}"
         )
     if conditions.proposer.lacks_quorum(now):
         awaited = join_names(conditions.proposer.list_awaited_voters())

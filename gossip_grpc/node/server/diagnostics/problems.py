@@ -118,7 +118,7 @@ def _write_order_problems(node: RunningNode) -> Iterator[str]:
     if order.logical_members:
         cause = (
             f"these members have clock = logical: {join_names(sorted(order.logical_members))}."
-            " Upgrade them, or remove those that are gone with `gossip-grpc members forget`"
+            " Restart them without it, or remove those that are permanently gone with `gossip-grpc members forget`"
         )
     elif not order.is_wall_clock_trusted:
         cause = "this node's wall clock disagrees with its peers' clocks. Check NTP"
