@@ -279,8 +279,8 @@ type CounterServiceAddRequest struct {
 	// The durability that the write must have before the node responds. Default: the highest that the node offers.
 	Durability Durability `protobuf:"varint,4,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
 	// Idempotency key for this increment of this counter, such as a UUID. At most 128 bytes. Calls with the same ID count
-	// once in total, on any nodes, provided that those nodes sync within an hour and within 100,000 further increments
-	// with an ID. The same ID with another amount is INVALID_ARGUMENT. Empty: every call counts.
+	// once in total, on any nodes, provided that those nodes sync within an hour. The same ID with another amount is
+	// INVALID_ARGUMENT. Empty: every call counts.
 	RequestId     string `protobuf:"bytes,5,opt,name=request_id,json=requestId,proto3" json:"request_id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache

@@ -176,8 +176,8 @@ class CounterServiceAddRequest(_message.Message):
     """The durability that the write must have before the node responds. Default: the highest that the node offers."""
     request_id: _builtins.str
     """Idempotency key for this increment of this counter, such as a UUID. At most 128 bytes. Calls with the same ID count
-    once in total, on any nodes, provided that those nodes sync within an hour and within 100,000 further increments
-    with an ID. The same ID with another amount is INVALID_ARGUMENT. Empty: every call counts.
+    once in total, on any nodes, provided that those nodes sync within an hour. The same ID with another amount is
+    INVALID_ARGUMENT. Empty: every call counts.
     """
     @_builtins.property
     def session(self) -> _common_pb2.Session:
