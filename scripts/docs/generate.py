@@ -22,7 +22,6 @@ TABLES: dict[str, Callable[..., Iterable[list[str]]]] = {
     "commands": tables.commands,
     "options": tables.options,
     "settings": tables.settings,
-    "trade-offs": tables.trade_offs,
     "ports": tables.ports,
     "limits": tables.limits,
     "errors": tables.errors,
