@@ -89,6 +89,8 @@ _WRITE_RETRY = "write retry"
 _HEARTBEAT, _GIVE_UP = "heartbeat", "give up"
 """Name the deadlines of the next heartbeat, and of an unhealthy registration with `deregister_after`."""
 
+_DEFINING_FIELDS = "is_permanent", "tags", "metadata", "weight", "zone", "hold", "stored_check"
+
 
 class RegistryDriver(Protocol):
     """What the state machine needs from the program that runs it."""
@@ -218,6 +220,7 @@ class Registrations:
             self._deadlines.cancel((key, RECONNECT_CLAIM))
         if holder == TTL_CLAIM:
             self._deadlines.set((key, TTL_CLAIM), now + ttl)
+            self._deadlines.cancel((key, _GIVE_UP))  # a restarted process gets the whole time to become healthy
         if not claim.is_draining:
             held.served_at = stamp
         self._fence_replaced(held)
@@ -259,7 +262,10 @@ class Registrations:
         key = instances.key_of(instance, self._store.origin.node_id)
         records = self._find_stored_records(key)
         if (claim := self._find_heartbeat_claim(key, records)) is not None:
+            gives_up_at = self._deadlines.time_of((key, _GIVE_UP))
             self.register(claim, TTL_CLAIM, now, math.inf)
+            if gives_up_at < self._deadlines.time_of((key, _GIVE_UP)) < math.inf:  # it is no new registration
+                self._deadlines.set((key, _GIVE_UP), gives_up_at)
         held = self.instances.get(key)
         if held is not None and held.check is not None and held.check.plan.heartbeat:
             self._deadlines.cancel((key, _HEARTBEAT))
@@ -541,7 +547,8 @@ class Registrations:
 
     def _is_superseded(self, restored: Record) -> bool:
         """Whether all holders in a record of the previous run are fenced, or have called at other nodes since."""
-        others = self._find_other_records(restored.slot)
+        stored = instances.stored_instance(restored)
+        others = [one for one in self._find_other_records(restored.slot) if not _is_twin(stored, one)]
         own = instances.describe_records(self._store, [restored])
         return all(merge.is_leftover(one._replace(is_attended=True), others) for one in own)
 
@@ -591,7 +598,8 @@ class Registrations:
             return
         name, renewed_at = (held.key, TTL_CLAIM), held.called_at.get(merge.TTL_HOLDER, 0)
         for other in self._find_other_records(held.key):
-            if other.is_attended and other.stamps.get(merge.TTL_HOLDER, 0) > renewed_at:
+            is_later = other.is_attended and other.stamps.get(merge.TTL_HOLDER, 0) > renewed_at
+            if is_later and not _is_twin(discovery_pb2.Instance.FromString(self._encode_record(held)), other):
                 ttl = instances.stored_instance(other.record).ttl.ToTimedelta().total_seconds()
                 self._deadlines.set(name, min(self._deadlines.time_of(name), now + max(RECONNECT_GRACE_PERIOD, ttl)))
 
@@ -676,6 +684,18 @@ class Registrations:
 
 def _is_mark(record: Record) -> bool:
     return record.is_lease and lease_of(record).value == DEREGISTERED
+
+
+def _is_twin(own: discovery_pb2.Instance, other: merge.NodeRecord) -> bool:
+    """Whether two nodes have the same permanent registration, apart from its ID. Both then last, for redundancy.
+
+    One that differs replaces the earlier one, whose definition must not return. A heartbeat moves its registration.
+    """
+    if not own.is_permanent or own.stored_check.HasField("heartbeat"):
+        return False
+    stored = instances.stored_instance(other.record)
+    is_equal = all(getattr(own, name) == getattr(stored, name) for name in _DEFINING_FIELDS)
+    return is_equal and not other.is_draining
 
 
 def _replaces(claim: InstanceClaim, awaited: InstanceClaim) -> bool:

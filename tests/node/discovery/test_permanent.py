@@ -1,6 +1,7 @@
 """A permanent registration lasts until it is deregistered, and its heartbeats decide its health."""
 
 import asyncio
+from contextlib import AsyncExitStack
 
 import grpc
 import pytest
@@ -11,7 +12,7 @@ from gossip_grpc.gen.gossip.v1 import discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.node.discovery.fences import FENCE_TTL
 from tests.cli.test_service import command
 from tests.node.discovery.test_discovery import seen
-from tests.support.nodes import agree, cluster, config, until
+from tests.support.nodes import agree, cluster, config, copy_running_directory, until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
 
@@ -147,3 +148,43 @@ async def test_the_commands_register_and_send_heartbeats(node):
         assert await list_health(node) == [health]
     assert (await command(node, "heartbeat", "job", "2")).exit_code == 1
     assert (await command(node, "register", "job", "1", "--heartbeat", "1h")).exit_code == 2
+
+
+async def test_a_new_registration_gets_the_whole_time_to_become_healthy(node):
+    for _ in range(3):
+        await node.register_permanently("job", 1, heartbeat=60, deregister_after=3)
+        await asyncio.sleep(2)
+        assert await node.heartbeat("job", 1, problem="starting")
+    async with asyncio.timeout(DEADLINE):
+        while await node.heartbeat("job", 1, problem="stuck"):  # noqa: ASYNC110  these must not extend the time
+            await asyncio.sleep(0.25)
+
+
+async def test_equal_registrations_at_two_nodes_both_last_and_a_different_one_replaces_the_earlier(tmp_path):
+    async with AsyncExitStack() as running:
+        b = await running.enter_async_context(Node(config("b")))
+        a = Node(config("a", b, data_dir=str(tmp_path)))
+        async with a:
+            await a.wait_ready()
+            for node in a, b:
+                await node.register_permanently("db", 1, **HOST, id=node.config.node_id)
+                await node.register_permanently("db", 2, **HOST, tags=[node.config.node_id])
+                await agree(a, b)
+            await until(lambda: len(a.registry) < 2)
+            await asyncio.sleep(1)
+            assert len(a.registry) == 1
+        async with a:
+            await agree(a, b)
+            await running.aclose()
+            await seen(a, "db", lambda found: [(one.port, one.id) for one in found] == [(1, "a")])
+
+
+async def test_its_deregistration_is_on_disk_when_it_is_acknowledged(tmp_path):
+    async with Node(config(data_dir=str(tmp_path / "running"))) as node:
+        await node.wait_ready()
+        await node.register_permanently("db", 1, **HOST)
+        assert await node.deregister("db", 1, **HOST)
+        copy_running_directory(tmp_path / "running", tmp_path / "crashed")
+    async with Node(config(data_dir=str(tmp_path / "crashed"))) as node:
+        await node.wait_ready()
+        assert await list_health(node) == []

@@ -144,7 +144,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self, request: discovery_pb2.DiscoveryServiceDeregisterRequest, context: Any
     ) -> discovery_pb2.DiscoveryServiceDeregisterResponse:
         key = await self._parse_deregistration(request, context)
-        return discovery_pb2.DiscoveryServiceDeregisterResponse(**self._deregister_instance(key, None))
+        return discovery_pb2.DiscoveryServiceDeregisterResponse(**await self._deregister_instance(key, None))
 
     async def DeregisterScoped(
         self, request: discovery_pb2.DiscoveryServiceDeregisterScopedRequest, context: Any
@@ -156,7 +156,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             raise LocalError("node_id requires the scope DEREGISTER_SCOPE_NODE", field="node_id")
         key = await self._parse_deregistration(request, context)
         node_id = (request.node_id or self._node.engine.store.origin.node_id) if is_of_node else None
-        return discovery_pb2.DiscoveryServiceDeregisterScopedResponse(**self._deregister_instance(key, node_id))
+        return discovery_pb2.DiscoveryServiceDeregisterScopedResponse(**await self._deregister_instance(key, node_id))
 
     async def _parse_deregistration(self, request: Any, context: Any) -> str:
         """Return the instance's key at this node."""
@@ -169,11 +169,16 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         await self._catch_up_briefly(request, context)
         return discovery_pb2.Instance(service=service, address=address, port=port)
 
-    def _deregister_instance(self, key: str, node_id: str | None) -> dict[str, Any]:
+    async def _deregister_instance(self, key: str, node_id: str | None) -> dict[str, Any]:
         """Deregister an instance at one node, or at all if `node_id` is None. Returns the fields of the response."""
-        store = self._node.engine.store
+        store, is_permanent = self._node.engine.store, False
         for one in instances.describe_records(store, store.leases.find_instance_records(key)):
-            owner, file = one.record.origin.node_id, instances.stored_instance(one.record).stored_file
+            stored = instances.stored_instance(one.record)
+            owner, file, is_permanent = (
+                one.record.origin.node_id,
+                stored.stored_file,
+                is_permanent or stored.is_permanent,
+            )
             if file and one.is_attended and node_id in (None, owner):
                 raise LocalError(
                     f"the services file {file[:200]!r} of {owner} lists this instance, and would register it again; "
@@ -182,6 +187,8 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         written = self._registry.deregister(key, node_id)
         session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
         listed_at = instances.find_listing_nodes(store, key)
+        if is_permanent:  # after a crash it would return for good, whereas any other registration ends by itself
+            await self._node.wait_durable(self._node.resolve_durability(common_pb2.DURABILITY_UNSPECIFIED))
         return {"found": bool(written), "session": session, "listed_at": listed_at}
 
     async def Resolve(
