@@ -1,12 +1,14 @@
 """The endpoints under `agent/` that manage the node's own instances, as permanent registrations."""
 
+from collections.abc import Iterable
+from copy import copy
 from typing import Any
 
 from gossip_grpc.errors import LocalError, NotFoundError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Registration
 from gossip_grpc.node.discovery import instances
-from gossip_grpc.node.discovery.labels import CHECK_ID
+from gossip_grpc.node.discovery.labels import CHECK_ID, check_labels
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.definitions import parse_body, parse_definition
 from gossip_grpc.node.web.consul.queries import Query
@@ -42,8 +44,9 @@ def query_checks(request: ConsulRequest) -> Query:
 
 async def _describe_own(request: ConsulRequest) -> documents.Document:
     listed = await _list_all(request)
-    units, own = documents.find_weight_units(listed), request.node.config.node_id
-    return {documents.id_of(one): documents.describe_service(one, units) for one in listed if one.node_id == own}
+    own = _select_own(request, listed)
+    units = documents.find_weight_units([*listed, *own])
+    return {documents.id_of(one): documents.describe_service(one, units) for one in own}
 
 
 async def register(request: ConsulRequest) -> Result:
@@ -55,15 +58,33 @@ async def register(request: ConsulRequest) -> Result:
     try:
         response = await request.call("DiscoveryService/Register", asked)
     except LocalError as error:
-        # The ID is checked last, so an invalid definition never removes the instance that it was to replace.
-        if error.field != "registration.id" or (former := await _find_by_local_id(request, registration.id)) is None:
+        # Conflicts are checked last, so an invalid definition never removes the instance that it was to replace.
+        check_labels(Instance(id=registration.id), "registration.")
+        if error.field != "registration.id" or not await _make_room(request, registration):
             raise
-        await _check_unclaimed(request, registration)
-        await _remove(request, former)
         response = await request.call("DiscoveryService/Register", asked)
     if starts_passing and response.instance.cause_code == instances.UNVERIFIED:
         await _send_heartbeat(request, response.instance, "")
     return Result()
+
+
+async def _make_room(request: ConsulRequest, registration: Registration) -> bool:
+    """Remove the instance that a registration replaces, and return whether there was one.
+
+    That is the one with its ID, or else a failed one in its place: many applications choose a new ID at each start,
+    and could otherwise never register again after a crash.
+    """
+    former, rivals = await _find_by_local_id(request, registration.id), await _list_rivals(request, registration)
+    if former is None and len(rivals) == 1 and rivals[0].health == instances.UNHEALTHY and not rivals[0].cause_code:
+        former = rivals.pop()
+    if rivals:
+        raise LocalError(f"this service, address and port already have the ID {rivals[0].id!r}; deregister that first")
+    if former is None:
+        return False
+    if former.maintenance.service:  # in Consul it stays with the ID
+        await _start_maintenance(request, registration, former.maintenance.reason)
+    await _remove(request, former)
+    return True
 
 
 async def deregister(request: ConsulRequest) -> Result:
@@ -76,9 +97,7 @@ async def set_maintenance(request: ConsulRequest) -> Result:
         raise LocalError("enable is missing; set it to true or false", field="enable")
     is_enabled, instance = request.read_flag("enable"), await _find_by_id(request)
     if is_enabled:
-        reason = request.read_text("reason") or DEFAULT_REASON
-        asked = discovery_pb2.DiscoveryServiceStartMaintenanceRequest(**_identify(instance), reason=reason)
-        await request.call("DiscoveryService/StartMaintenance", asked)
+        await _start_maintenance(request, instance, request.read_text("reason") or DEFAULT_REASON)
     else:
         await _end_maintenance(request, instance)
     return Result()
@@ -120,20 +139,27 @@ async def _remove(request: ConsulRequest, instance: Instance) -> None:
         await _end_maintenance(request, instance)
 
 
+async def _start_maintenance(request: ConsulRequest, instance: Instance | Registration, reason: str) -> None:
+    asked = discovery_pb2.DiscoveryServiceStartMaintenanceRequest(**_identify(instance), reason=reason)
+    await request.call("DiscoveryService/StartMaintenance", asked)
+
+
 async def _end_maintenance(request: ConsulRequest, instance: Instance) -> None:
     asked = discovery_pb2.DiscoveryServiceEndMaintenanceRequest(**_identify(instance))
     await request.call("DiscoveryService/EndMaintenance", asked)
 
 
-async def _check_unclaimed(request: ConsulRequest, registration: Registration) -> None:
-    """Raise LocalError if a registration's service, address and port belong to another ID."""
+async def _list_rivals(request: ConsulRequest, registration: Registration) -> list[Instance]:
+    """Return the instances with another ID that may have a registration's service, address and port."""
     address = registration.address and instances.check_host(registration.address)
-    for one in await _list_own(request, registration.service):
-        if one.port == registration.port and address in ("", one.address) and one.id not in ("", registration.id):
-            raise LocalError(f"this service, address and port already have the ID {one.id!r}; deregister that first")
+    return [
+        one
+        for one in await _list_own(request, registration.service)
+        if one.port == registration.port and address in ("", one.address) and one.id not in ("", registration.id)
+    ]
 
 
-def _identify(instance: Instance) -> dict[str, Any]:
+def _identify(instance: Instance | Registration) -> dict[str, Any]:
     return {"service": instance.service, "address": instance.address, "port": instance.port}
 
 
@@ -157,11 +183,25 @@ async def _find_by_local_id(request: ConsulRequest, local_id: str) -> Instance |
     if not local_id:  # it would select all
         return None
     page = await request.call("DiscoveryService/List", discovery_pb2.DiscoveryServiceListRequest(local_id=local_id))
-    return next((one for one in page.instances if not one.is_foreign), None)
+    return next(iter(_select_own(request, page.instances)), None)
 
 
 async def _list_own(request: ConsulRequest, service: str = "") -> list[Instance]:
-    return [one for one in await _list_all(request, service) if one.node_id == request.node.config.node_id]
+    return _select_own(request, await _list_all(request, service))
+
+
+def _select_own(request: ConsulRequest, listed: Iterable[Instance]) -> list[Instance]:
+    """Return this node's registrations of some instances. A listing has only the latest one of any node."""
+    found, store = [], request.node.engine.store
+    for one in listed:
+        if one.node_id == store.origin.node_id:
+            found.append(one)
+        elif (own := instances.instance_at(store, instances.key_of(one, store.origin.node_id))) is not None:
+            found.append(own := copy(own))
+            if one.HasField("maintenance"):
+                own.health, own.cause = one.health, one.cause
+                own.maintenance.CopyFrom(one.maintenance)
+    return found
 
 
 async def _list_all(request: ConsulRequest, service: str = "") -> list[Instance]:

@@ -1,6 +1,7 @@
 """The endpoints under `catalog/` and `health/`. They are read from the node's own replica."""
 
-from collections.abc import Callable, Iterable
+from collections.abc import AsyncGenerator, Callable, Iterable
+from contextlib import aclosing
 from functools import partial
 from operator import itemgetter
 
@@ -39,7 +40,18 @@ def query_node(request: ConsulRequest) -> Query:
         services = {service["ID"]: service for service in own}
         return {"Node": documents.describe_node(member, request.datacenter), "Services": services}
 
-    return _query_instances(request, "", describe)
+    async def follow() -> AsyncGenerator[int]:
+        """Follow the members until the node is one of them, and from then on the instances."""
+        async with aclosing(follow_members(request)) as changes:
+            async for readers in changes:
+                if find_member(request, request.name).peer_address:
+                    break
+                yield readers
+        async with aclosing(follow_keys(request, (instances.PREFIX,))) as changes:
+            async for readers in changes:
+                yield readers
+
+    return _query_instances(request, "", describe)._replace(follow=follow)
 
 
 def query_node_checks(request: ConsulRequest) -> Query:
@@ -99,17 +111,20 @@ def query_state(request: ConsulRequest) -> Query:
 
 def _query_instances(request: ConsulRequest, service: str, describe: _Describe) -> Query:
     """Return the query of one service, or of all if the name is empty."""
-    tags, only_passing = frozenset(request.read_texts("tag")), request.read_flag("passing")
+    tags, only_passing = frozenset(map(str.lower, request.read_texts("tag"))), request.read_flag("passing")
+
+    def has_tags(instance: Instance) -> bool:
+        return not tags or tags.issubset(map(str.lower, instance.tags))  # Consul ignores their case
 
     async def read() -> Result:
         check_synced(request, needs_majority=not request.read_flag("stale"))
         asked = discovery_pb2.DiscoveryServiceListRequest(service=service)
         pages = await request.list_pages("DiscoveryService/List", asked)
         listed = [one for page in pages for one in page.instances if not one.is_foreign]
-        found = [one for one in listed if instances.is_selected(one, tags, include_unhealthy=not only_passing)]
+        found = [one for one in listed if has_tags(one) and (one.health == instances.HEALTHY or not only_passing)]
         found.sort(key=lambda one: (one.node_id, documents.id_of(one)))  # as Consul does
         # After its own restart, a node lists instances as unhealthy only because it has not checked them yet.
-        is_unchecked = only_passing and not found and _has_returning_instances(request, service, tags)
+        is_unchecked = only_passing and not found and _has_returning_instances(request, service, has_tags)
         if is_unchecked or any(page.is_incomplete for page in pages):
             raise NotReadyError("nodes have only just started, so running instances may be missing; retry shortly")
         return build_list_result(request, describe(found, documents.find_weight_units(listed)))
@@ -117,9 +132,9 @@ def _query_instances(request: ConsulRequest, service: str, describe: _Describe) 
     return Query(read, partial(follow_keys, request, (instances.prefix_of(service),)))
 
 
-def _has_returning_instances(request: ConsulRequest, service: str, tags: frozenset[str]) -> bool:
+def _has_returning_instances(request: ConsulRequest, service: str, is_wanted: Callable[[Instance], bool]) -> bool:
     node = request.node
-    return assess_list(node.engine, node.driver.now(), service, lambda one: tags.issubset(one.tags)).returning > 0
+    return assess_list(node.engine, node.driver.now(), service, is_wanted).returning > 0
 
 
 def _describe_checks(found: Iterable[Instance]) -> list[Document]:

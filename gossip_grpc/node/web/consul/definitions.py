@@ -20,6 +20,9 @@ from gossip_grpc.process.config import addresses
 DEFAULT_CHECK_TIMEOUT = 10
 """Seconds, as in Consul."""
 
+MIN_DEREGISTER_AFTER = 60
+"""Seconds. Consul raises a shorter time to this, so definitions ask for less than their service needs to start."""
+
 _MAX_SECONDS = 10**9
 """Fits a protobuf Duration. The native call has the real limits."""
 
@@ -136,7 +139,8 @@ def _add_check(registration: Registration, given: object) -> bool:
     else:
         registration.check.CopyFrom(_convert_probe(check, kinds[0], registration.address))
     if (seconds := check.read_duration("DeregisterCriticalServiceAfter")) is not None:
-        registration.check.deregister_after.CopyFrom(seconds)
+        is_short = seconds.seconds < MIN_DEREGISTER_AFTER
+        registration.check.deregister_after.CopyFrom(Duration(seconds=MIN_DEREGISTER_AFTER) if is_short else seconds)
     registration.metadata.update(
         {label: check.read(name, str) for name, label in _CHECK_LABELS.items() if name in check}
     )

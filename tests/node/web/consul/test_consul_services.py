@@ -7,11 +7,12 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.errors import LocalError
+from gossip_grpc.node.web.consul import definitions
 from gossip_grpc.node.web.consul.definitions import parse_definition
 from gossip_grpc.node.web.consul.requests import ConsulRequest
 from tests.node.copies.test_copies import cut_off
 from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
-from tests.support.nodes import cluster, config, until
+from tests.support.nodes import agree, cluster, config, until
 
 
 async def test_a_definition_comes_back_in_every_listing(node: Node) -> None:
@@ -93,7 +94,8 @@ async def test_a_ttl_check_is_critical_at_first_and_after_it_expires(node: Node)
         assert (await send(node, "PUT", f"agent/{unknown}")).status == 404
 
 
-async def test_the_node_probes_an_instance_and_gives_up_on_it(node: Node) -> None:
+async def test_the_node_probes_an_instance_and_gives_up_on_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(definitions, "MIN_DEREGISTER_AFTER", 1)
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         check = {"TCP": f"127.0.0.1:{port}", "Interval": 200_000_000, "DeregisterCriticalServiceAfter": "3s"}
@@ -115,6 +117,18 @@ async def test_an_id_moves_to_another_port_unless_the_new_definition_is_invalid(
         "one": 1,
         "two": 3,
     }
+
+
+async def test_maintenance_follows_an_id_to_another_port(node: Node) -> None:
+    await register(node, port=1)
+    await put(node, "agent/service/maintenance/web?enable=true&reason=disk")
+    await register(node, port=2)
+    [entry] = (await get(node, "health/service/web")).document
+    assert (entry["Service"]["Port"], entry["Checks"][0]["Status"], entry["Checks"][0]["Notes"]) == (
+        2,
+        "critical",
+        "disk",
+    )
 
 
 async def test_maintenance_ends_on_request_or_with_the_registration(node: Node) -> None:
@@ -228,3 +242,55 @@ async def test_a_restarted_node_gives_no_empty_list_before_it_has_checked_its_in
             assert (await get(node, "health/service/web?passing")).status == 500
             await put(node, "agent/check/pass/service:web")
             assert len((await get(node, "health/service/web?passing")).document) == 1
+
+
+async def test_a_tag_matches_in_any_case(node: Node) -> None:
+    await register(node, Tags=["Primary"])
+    for path in ("health/service/web?tag=primary", "catalog/service/web?tag=PRIMARY"):
+        assert len((await get(node, path)).document) == 1
+
+
+def test_a_critical_instance_stays_for_at_least_a_minute() -> None:
+    for given, seconds in ("1s", 60), ("2m", 120):
+        body = f'{{"Name": "web", "Check": {{"TTL": "30s", "DeregisterCriticalServiceAfter": "{given}"}}}}'
+        assert parse_definition(body.encode()).registration.check.deregister_after.seconds == seconds
+
+
+async def test_a_new_id_takes_the_place_of_one_whose_check_has_failed(node: Node) -> None:
+    async def register_as(name: str) -> int:
+        body = {"ID": name, "Name": "web", "Port": 80, "Check": {"TTL": "1h"}}
+        return (await send(node, "PUT", "agent/service/register", body)).status
+
+    assert [await register_as(name) for name in ("old", "new")] == [200, 400]
+    await put(node, "agent/check/pass/service:old")
+    assert await register_as("new") == 400
+    await put(node, "agent/check/fail/service:old")
+    assert await register_as("in\nvalid") == 400
+    assert list((await get(node, "agent/services")).document) == ["old"]
+    assert await register_as("new") == 200
+    assert list((await get(node, "agent/services")).document) == ["new"]
+
+
+async def test_each_of_two_nodes_shows_its_own_id_of_an_instance() -> None:
+    async with cluster(2) as nodes:
+        for node in nodes:
+            await register(node, ID=node.config.node_id, Address="192.0.2.7")
+            await agree(*nodes)
+        await put(nodes[1], "agent/service/maintenance/n1?enable=true")
+        await agree(*nodes)
+        for node in nodes:
+            name = node.config.node_id
+            assert list((await get(node, "agent/services")).document) == [name]
+            assert (await get(node, f"agent/service/{name}")).document["ID"] == name
+            assert list((await get(node, "agent/checks")).document) == [f"_service_maintenance:{name}"]
+
+
+async def test_a_query_of_one_node_returns_when_it_joins(node: Node) -> None:
+    waiting = await block(node, "catalog/node/b?stale&", await get(node, "catalog/node/b"))
+    async with Node(config("b", node)) as other:
+        joined = await waiting
+        assert joined.document["Node"]["Node"] == "b"
+        await other.wait_ready()
+        waiting = await block(node, "catalog/node/b?stale&", joined)
+        await register(other)
+        assert list((await waiting).document["Services"]) == ["web"]
