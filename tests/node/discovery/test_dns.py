@@ -270,7 +270,7 @@ LABELS = ["web", "WEB", "v2", "_web", "_tcp", "service", "node", "addr", "a", "0
     st.integers(0, 65_535), st.booleans(),
 )  # fmt: skip
 @example(["v2", "web", "service"], "gossip", QTYPE.A, 512, False)
-def test_every_response_matches_its_query(labels: list[str], top: str, kind: int, size: int, tcp: bool) -> None:
+async def test_every_response_matches_its_query(labels: list[str], top: str, kind: int, size: int, tcp: bool) -> None:
     engine = Engine(A, Member(1, "127.0.0.1:1"), EngineSettings(), random.Random(1), 0.0)
     for number in range(60):
         instance = discovery_pb2.Instance(service="web", address=f"10.0.0.{number}", port=80, health=instances.HEALTHY)
