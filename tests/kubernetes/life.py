@@ -46,7 +46,7 @@ from tests.kubernetes.commands import (
 from tests.kubernetes.locks import check_locks
 from tests.kubernetes.one_address import check_one_address
 from tests.kubernetes.production import check_production
-from tests.kubernetes.upgrade import check_upgrade, roll_back_image
+from tests.kubernetes.upgrade import check_upgrade
 from tests.kubernetes.voters import check_voters
 from tests.support import releases
 
@@ -267,7 +267,7 @@ def under_load(first: tuple[str, str]) -> str:
         assert_running("test")
         assert of("gossip-grpc-key", ".data", "secret") == key
     with step("a rollback to the last release by `kubectl set image`, and forward again"):
-        roll_back_image()
+        kubectl("set", "image", "statefulset/gossip-grpc", "node=localhost/gossip-grpc:released")
         wait_for_rollout()
         assert_running("released")
         helm("upgrade", "gossip-grpc", "--reset-then-reuse-values", "--force-conflicts")
