@@ -57,7 +57,7 @@ class EtcdReader(StoreReader):
         except ValueError, TypeError, KeyError, AttributeError, OverflowError, RecursionError:
             return f"the input is not an export of etcd; {_EXPECTED}"
         if self._entries and not any(value for _, value, _ in self._entries):
-            self._notes.append("every value is empty, as in an export with --keys-only")
+            return "every value is empty, which would erase those here; export the keys without --keys-only"
         return None
 
     def _read_response(self, response: Any) -> None:

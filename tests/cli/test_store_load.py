@@ -179,7 +179,7 @@ async def test_an_export_of_etcd_counts_what_it_lacks(node):
 
 async def test_a_prefix_selects_from_an_export_of_etcd(node):
     done = await load(node, export((b"a/1", b"", 0), (b"b/1", b"", LEASE)), options="--format etcd --prefix a/")
-    assert (done.exit_code, "--keys-only" in done.stderr, await read_all(node)) == (0, True, {"a/1": ""})
+    assert (done.exit_code, "--keys-only" in done.stderr, await read_all(node)) == (1, True, {})
 
 
 GOOD = export((b"a", b"1", 0))

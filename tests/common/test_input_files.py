@@ -134,14 +134,11 @@ def reads(source: str) -> bool:
 @pytest.mark.no_cover
 @pytest.mark.long
 def test_user_files_are_read_only_through_input_files() -> None:
-    """In consul/, `read_text` reads a parameter of a request."""
     package = Path(gossip_grpc.__file__).parent
     found = {
         path.relative_to(package).as_posix()
         for path in package.rglob("*.py")
-        if reads(path.read_text(encoding="utf-8"))
-        and path.name != "input_files.py"
-        and path.parent.name not in ("platforms", "consul")
+        if reads(path.read_text(encoding="utf-8")) and path.name != "input_files.py" and path.parent.name != "platforms"
     }
     assert found == set(ELSEWHERE), (
         "use gossip_grpc/common/input_files.py for what people write; else say here what it is"

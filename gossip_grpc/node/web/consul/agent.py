@@ -93,11 +93,11 @@ async def deregister(request: ConsulRequest) -> Result:
 
 
 async def set_maintenance(request: ConsulRequest) -> Result:
-    if not request.read_text("enable"):
+    if not request.read_parameter("enable"):
         raise LocalError("enable is missing; set it to true or false", field="enable")
     is_enabled, instance = request.read_flag("enable"), await _find_by_id(request)
     if is_enabled:
-        await _start_maintenance(request, instance, request.read_text("reason") or DEFAULT_REASON)
+        await _start_maintenance(request, instance, request.read_parameter("reason") or DEFAULT_REASON)
     else:
         await _end_maintenance(request, instance)
     return Result()
@@ -108,7 +108,7 @@ async def pass_check(request: ConsulRequest) -> Result:
 
 
 async def fail_check(request: ConsulRequest) -> Result:
-    return await _report(request, request.read_text("note") or "reported as critical")
+    return await _report(request, request.read_parameter("note") or "reported as critical")
 
 
 async def update_check(request: ConsulRequest) -> Result:

@@ -38,7 +38,7 @@ arrive, and delay the other responses."""
 
 def parse_wait(request: ConsulRequest) -> float:
     """Return the seconds for which a query may block."""
-    return min(parse_seconds(request.read_text("wait") or "0", "wait") or DEFAULT_WAIT, MAX_WAIT)
+    return min(parse_seconds(request.read_parameter("wait") or "0", "wait") or DEFAULT_WAIT, MAX_WAIT)
 
 
 @dataclass(slots=True, eq=False)

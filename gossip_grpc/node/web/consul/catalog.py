@@ -111,7 +111,7 @@ def query_state(request: ConsulRequest) -> Query:
 
 def _query_instances(request: ConsulRequest, service: str, describe: _Describe) -> Query:
     """Return the query of one service, or of all if the name is empty."""
-    tags, only_passing = frozenset(map(str.lower, request.read_texts("tag"))), request.read_flag("passing")
+    tags, only_passing = frozenset(map(str.lower, request.read_parameters("tag"))), request.read_flag("passing")
 
     def has_tags(instance: Instance) -> bool:
         return not tags or tags.issubset(map(str.lower, instance.tags))  # Consul ignores their case

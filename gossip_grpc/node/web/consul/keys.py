@@ -23,7 +23,14 @@ from gossip_grpc.node.web.consul.results import (
 from gossip_grpc.process.security.access import Data
 
 
+def _check_clock(request: ConsulRequest) -> None:
+    """A key's index is its clock. Concurrent writes often have the same logical one, and would hide each other."""
+    if request.node.config.clock == "logical":
+        raise unsupported_error("Consul's key API with clock = logical", "remove that setting at every node")
+
+
 def query_keys(request: ConsulRequest) -> Query:
+    _check_clock(request)
     is_list = request.read_flag("keys") or request.read_flag("recurse")
     if is_list and request.read_flag("raw"):
         raise LocalError("raw returns the value of one key; omit it, or omit keys and recurse", field="raw")
@@ -37,6 +44,7 @@ def query_keys(request: ConsulRequest) -> Query:
 
 
 async def put_key(request: ConsulRequest) -> Result:
+    _check_clock(request)
     try:
         value = common_pb2.Value(text=request.body.decode())
     except UnicodeDecodeError:
@@ -54,6 +62,7 @@ async def put_key(request: ConsulRequest) -> Result:
 
 
 async def delete_keys(request: ConsulRequest) -> Result:
+    _check_clock(request)
     if request.read_flag("recurse"):
         return await _delete_prefix(request)
     change = kv_pb2.KeyValueServiceApplyRequest(deletes=[request.name])
@@ -118,7 +127,7 @@ async def _read_list(request: ConsulRequest, *, is_linearizable: bool) -> Result
     only_names = request.read_flag("keys")
     asked = kv_pb2.KeyValueServiceListRequest(
         prefix=request.name,
-        separator=request.read_text("separator"),
+        separator=request.read_parameter("separator"),
         keys_only=only_names,
         linearizable=is_linearizable,
     )

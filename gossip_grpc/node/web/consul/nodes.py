@@ -24,7 +24,7 @@ async def list_members(request: ConsulRequest) -> list[Member]:
 
 
 def query_members(request: ConsulRequest) -> Query:
-    if request.read_text("segment") not in ("", "_all"):
+    if request.read_parameter("segment") not in ("", "_all"):
         raise unsupported_error("a network segment")
 
     def describe(member: Member) -> documents.Document:

@@ -93,7 +93,7 @@ class ConsulRequest:
                 raise unsupported_error(f"the parameter {name[:80]!r} of this endpoint")
             if len(set(values)) > 1 and name != "tag":
                 raise LocalError(f"the parameter {name} has several values; give one", field=name)
-        if (asked := self.read_text("dc") or self.datacenter) != self.datacenter:
+        if (asked := self.read_parameter("dc") or self.datacenter) != self.datacenter:
             raise LocalError(f"dc is {asked[:80]!r}, but the only datacenter is {self.datacenter!r}", field="dc")
         if self.read_flag("stale") and self.read_flag("consistent"):
             raise LocalError("stale and consistent exclude each other; omit one of the two", field="stale")
@@ -107,21 +107,21 @@ class ConsulRequest:
     def has(self, name: str) -> bool:
         return name in self._parameters
 
-    def read_texts(self, name: str) -> list[str]:
+    def read_parameters(self, name: str) -> list[str]:
         return self._parameters.get(name, [])
 
-    def read_text(self, name: str) -> str:
+    def read_parameter(self, name: str) -> str:
         return self._parameters.get(name, [""])[0]
 
     def read_flag(self, name: str) -> bool:
         """A flag without a value, as in `?recurse`, is true."""
-        if (found := _BOOLEANS.get((text := self.read_text(name)).lower())) is None:
+        if (found := _BOOLEANS.get((text := self.read_parameter(name)).lower())) is None:
             raise LocalError(f"{name} is {text[:40]!r}; expected true, false or no value", field=name)
         return found and self.has(name)
 
     def read_number(self, name: str) -> int:
         """Return an unsigned 64-bit number; 0 if it is absent."""
-        text = self.read_text(name) if self.has(name) else "0"
+        text = self.read_parameter(name) if self.has(name) else "0"
         if not (text.isascii() and text.isdecimal() and len(text) <= 20 and int(text) <= UINT64_MAX):
             raise LocalError(f"{name} is {text[:40]!r}; expected an integer from 0 to {UINT64_MAX}", field=name)
         return int(text)

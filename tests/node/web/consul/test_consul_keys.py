@@ -122,3 +122,10 @@ async def test_a_minority_serves_only_stale_reads_and_its_query_continues_after_
         waiting = await block(alone, "kv/a?raw&stale&", stale)
         heal(one, other, alone)
         assert (await waiting).body == b"new"
+
+
+@pytest.mark.parametrize("method", ["GET", "PUT", "DELETE"])
+async def test_keys_are_not_served_with_a_clock_that_gives_concurrent_writes_one_index(method):
+    async with cluster(1, clock="logical") as [node]:
+        reply = await send(node, method, "kv/key")
+        assert (reply.status, b"clock = logical" in reply.body) == (501, True)
