@@ -5,7 +5,7 @@ import json
 from typing import Any
 
 import pytest
-from google.protobuf import json_format
+from google.protobuf import descriptor_pb2, descriptor_pool, json_format
 from google.protobuf.descriptor import Descriptor, FieldDescriptor
 from google.protobuf.message import Message
 from google.protobuf.message_factory import GetMessageClass
@@ -111,3 +111,18 @@ def test_an_invalid_element_among_plain_ones_is_named(element: dict[str, Any], p
     raw = json.dumps({"elements": [{"text": "plain"}, element]}).encode()
     with pytest.raises(ValueError, match=rf"elements\[1\].*{problem}"):
         from_json(set_pb2.SetServiceAddRequest, raw, is_strict=True)
+
+
+def test_an_item_of_a_list_cannot_combine_two_alternative_texts() -> None:
+    """No list of the schema has such items yet."""
+    texts = [
+        {"name": name, "number": number, "type": "TYPE_STRING", "oneof_index": 0} for number, name in enumerate("ab", 1)
+    ]
+    item = {"name": "Item", "field": texts, "oneof_decl": [{"name": "choice"}]}
+    items = {"name": "items", "number": 1, "type_name": ".Item", "label": "LABEL_REPEATED"}
+    schema = {"name": "list.proto", "message_type": [item, {"name": "Request", "field": [items]}]}
+    pool = descriptor_pool.DescriptorPool()
+    pool.Add(json_format.ParseDict(schema, descriptor_pb2.FileDescriptorProto()))
+    kind = GetMessageClass(pool.FindMessageTypeByName("Request"))
+    with pytest.raises(ValueError, match=r"items\[1\].b cannot be combined"):
+        from_json(kind, b'{"items": [{"a": "x"}, {"a": "x", "b": "y"}]}', is_strict=True)
