@@ -1,6 +1,8 @@
 """Annotations are evaluated on demand, and may name lazy imports. The tools that evaluate them must still work."""
 
 import inspect
+import subprocess
+import sys
 import typing
 from unittest import mock
 
@@ -19,3 +21,8 @@ def test_a_public_class_can_be_inspected_and_mocked(kind):
             inspect.signature(method)
             typing.get_type_hints(method)
     mock.create_autospec(kind)
+
+
+def test_importing_the_package_is_enough_to_name_a_class_as_the_reference_does():
+    program = "import gossip_grpc.client; gossip_grpc.client.groups.KeyValue, gossip_grpc.client.queries.Queries"
+    subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
