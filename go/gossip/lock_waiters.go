@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"container/list"
 	"context"
 	"sync"
 	"time"
@@ -10,6 +11,7 @@ import (
 
 const (
 	maxCallsPerLock = 32  // further acquisitions of one lock wait in this process, in their order
+	sharedCalls     = 200 // the lines share what is left of these, so that long lines make no other one poll
 	maxWaitingCalls = 400 // further acquisitions only try their locks
 	triesPerSecond  = 50  // of all those together
 )
@@ -18,41 +20,48 @@ const (
 // them, the release that they wait for could not be sent, and neither could a renewal.
 type lockWaiters struct {
 	mu             sync.Mutex
-	lines          map[string]*lockLine
+	lines          map[string]*list.List // of *lockWaiter
 	atNode, trying int
-}
-
-type lockLine struct {
-	callers chan struct{}
-	size    int
 }
 
 // lockWaiter is an acquisition, until it calls leave.
 type lockWaiter struct {
-	all                          *lockWaiters
-	name                         string
-	line                         *lockLine
-	isCaller, isAtNode, isTrying bool
+	all                         *lockWaiters
+	name                        string
+	place                       *list.Element
+	turn                        chan struct{} // closed once the acquisition may make calls
+	hasTurn, isAtNode, isTrying bool
 }
 
 func (all *lockWaiters) join(name string) *lockWaiter {
 	all.mu.Lock()
 	defer all.mu.Unlock()
 	if all.lines == nil {
-		all.lines = map[string]*lockLine{}
+		all.lines = map[string]*list.List{}
 	}
 	if all.lines[name] == nil {
-		all.lines[name] = &lockLine{callers: make(chan struct{}, maxCallsPerLock)}
+		all.lines[name] = list.New()
 	}
-	all.lines[name].size++
-	return &lockWaiter{all: all, name: name, line: all.lines[name]}
+	w := &lockWaiter{all: all, name: name, turn: make(chan struct{})}
+	w.place = all.lines[name].PushBack(w)
+	all.giveTurns(all.lines[name])
+	return w
+}
+
+func (all *lockWaiters) giveTurns(line *list.List) {
+	turns := min(max((sharedCalls-all.atNode)/len(all.lines), 1), maxCallsPerLock)
+	for place := line.Front(); place != nil && turns > 0; place, turns = place.Next(), turns-1 {
+		if w := place.Value.(*lockWaiter); !w.hasTurn {
+			w.hasTurn = true
+			close(w.turn)
+		}
+	}
 }
 
 // awaitTurn returns when the acquisition may make calls, or when its wait is over and it makes the last one.
 func (w *lockWaiter) awaitTurn(ctx context.Context, wait time.Duration) error {
 	select {
-	case w.line.callers <- struct{}{}:
-		w.isCaller = true
+	case <-w.turn:
 	case <-time.After(wait):
 	case <-ctx.Done():
 		return withEffect(status.FromContextError(ctx.Err()).Err(), false)
@@ -85,13 +94,13 @@ func (w *lockWaiter) uncount() {
 }
 
 func (w *lockWaiter) leave() {
-	if w.isCaller {
-		<-w.line.callers
-	}
 	w.all.mu.Lock()
 	defer w.all.mu.Unlock()
 	w.uncount()
-	if w.line.size--; w.line.size == 0 {
+	line := w.all.lines[w.name]
+	line.Remove(w.place)
+	w.all.giveTurns(line)
+	if line.Len() == 0 {
 		delete(w.all.lines, w.name)
 	}
 }

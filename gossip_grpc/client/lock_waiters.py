@@ -5,12 +5,16 @@ neither could a renewal. A request says how long its caller has waited, so waiti
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from itertools import islice
 
 from gossip_grpc.process.runtime.process import current_process
 
 MAX_CALLS_PER_LOCK = 32
 """The acquisitions of one lock that make calls. Further ones wait in this process, in their order."""
+
+SHARED_CALLS = 200
+"""The lines share what is left of this many calls. Each has at least one, so long lines make no other one poll."""
 
 MAX_WAITING_CALLS, TRIES_PER_SECOND = 400, 50
 """The acquisitions that wait at the node. Further ones only try their locks, at this rate in all."""
@@ -41,10 +45,13 @@ class Waiter:
     def __enter__(self) -> bool:
         """Join the line of the lock. Returns whether the acquisition may make calls at once."""
         self._line[self] = None
-        return len(self._line) <= MAX_CALLS_PER_LOCK or self in self._list_first()
+        return self in self._list_first()
 
     def _list_first(self) -> list[Waiter]:
-        return list(islice(self._line, MAX_CALLS_PER_LOCK))
+        share = (SHARED_CALLS - len(self._waiters.at_node)) // (len(self._waiters.lines) or 1)
+        while True:
+            with suppress(RuntimeError):  # another thread has changed the line between the two calls
+                return list(islice(self._line, min(max(share, 1), MAX_CALLS_PER_LOCK)))
 
     def begin_call(self) -> float:
         """Return 0 if the next call may wait at the node, and otherwise the seconds between two tries."""

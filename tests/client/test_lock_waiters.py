@@ -3,7 +3,9 @@
 import asyncio
 import time
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, ExitStack
+from functools import partial
+from itertools import islice
 
 import pytest
 
@@ -76,3 +78,43 @@ async def test_a_client_that_waits_for_too_many_locks_polls_for_the_others_and_t
         await asyncio.sleep(1)
         await until(lambda: count_waiters(node, *names) == LIMIT + 1)
         await asyncio.wait_for(work("free"), 0.9)
+
+
+async def test_long_lines_for_some_locks_cost_the_waiters_of_another_lock_no_turn(monkeypatch):
+    for name, calls in {"MAX_CALLS_PER_LOCK": 4, "SHARED_CALLS": 4, "MAX_WAITING_CALLS": 8}.items():
+        monkeypatch.setattr(lock_waiters, name, calls)
+    served = []
+
+    async def work(caller, name):
+        async with caller.lock(name):
+            served.append(caller)
+
+    async with (
+        cluster(1, has_voters=True) as [node],
+        AsyncClient(node.client_address) as client,
+        asyncio.TaskGroup() as tasks,
+        node.lock("a"),
+        node.lock("b"),
+    ):
+        async with node.lock("job"):
+            for caller, name in [*[(client, "a"), (client, "b")] * 4, (client, "job"), (node, "job")]:
+                tasks.create_task(work(caller, name))
+                await asyncio.sleep(0.2)
+        await until(lambda: len(served) == 2)
+        assert served == [client, node]
+
+
+def test_a_waiter_may_join_while_another_thread_reads_the_line(monkeypatch):
+    woken = []
+    waiters = [lock_waiters.Waiter("client", "job", partial(woken.append, number)) for number in range(3)]
+
+    def switch_threads(*arguments):
+        monkeypatch.setattr(lock_waiters, "islice", islice)
+        first = islice(*arguments)
+        others.enter_context(waiters[2])
+        return first
+
+    with ExitStack() as others, waiters[0]:
+        others.enter_context(waiters[1])
+        monkeypatch.setattr(lock_waiters, "islice", switch_threads)
+    assert woken[:2] == [1, 2]

@@ -13,7 +13,7 @@ from collections import Counter
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.client.lock_waiters import MAX_CALLS_PER_LOCK
+from gossip_grpc.client.lock_waiters import MAX_CALLS_PER_LOCK, MAX_WAITING_CALLS
 from gossip_grpc.client.operations.locks import release_lock, wait_for_change
 from gossip_grpc.core.conditional_call import unknown_outcome_error
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
@@ -141,6 +141,22 @@ async def test_more_waiters_than_a_connection_carries_keep_out_no_renewal_and_no
             await until(lambda: any(task.responses for task in waiting))  # noqa: B023
             [holder] = [task for task in waiting if task.responses]
             waiting.remove(holder)
+
+
+async def test_long_lines_for_some_locks_do_not_make_the_waiter_of_another_lock_poll(node, connect):
+    names = [f"busy/{number}" for number in range(MAX_WAITING_CALLS // MAX_CALLS_PER_LOCK + 1)]
+    async with contextlib.AsyncExitStack() as others:
+        for name in [*names, "last"]:
+            await others.enter_async_context(node.lock(name))
+        for program in await connect(node.client_address):
+            for name in names:
+                for _ in range(MAX_CALLS_PER_LOCK):
+                    request_lock(program, name)
+            await until(lambda: all(node.engine.conditions.count_waiters(names).values()))
+            request_lock(program, "last")
+            await wait_for_waiters(node, "last", 1)
+            await program.call("close", "client")
+            await wait_for_waiters(node, "last", 0)
 
 
 async def test_a_client_that_waits_for_very_many_locks_keeps_its_hold_and_gets_the_last_of_them(start_node, connect):

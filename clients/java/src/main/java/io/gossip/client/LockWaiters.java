@@ -17,6 +17,7 @@ import java.util.concurrent.CountDownLatch;
  */
 final class LockWaiters {
   private static final int MAX_CALLS_PER_LOCK = 32; // further acquisitions of one lock wait in this process, in their order
+  private static final int SHARED_CALLS = 200; // the lines share what is left of these, so that long lines make no other one poll
   private static final int MAX_WAITING_CALLS = 400; // further acquisitions only try their locks
   private static final int TRIES_PER_SECOND = 50; // of all those together
 
@@ -28,10 +29,14 @@ final class LockWaiters {
     var waiter = new Waiter(name);
     var line = lines.computeIfAbsent(name, _ -> new LinkedHashSet<>());
     line.add(waiter);
-    if (line.size() <= MAX_CALLS_PER_LOCK) {
+    if (line.size() <= countTurns()) {
       waiter.turn.countDown();
     }
     return waiter;
+  }
+
+  private int countTurns() {
+    return Math.clamp((SHARED_CALLS - atNode.size()) / lines.size(), 1, MAX_CALLS_PER_LOCK);
   }
 
   /** An acquisition, until it is closed. */
@@ -76,7 +81,7 @@ final class LockWaiters {
         trying.remove(this);
         var line = lines.get(name);
         line.remove(this);
-        line.stream().limit(MAX_CALLS_PER_LOCK).forEach(waiter -> waiter.turn.countDown());
+        line.stream().limit(countTurns()).forEach(waiter -> waiter.turn.countDown());
         if (line.isEmpty()) {
           lines.remove(name);
         }
