@@ -135,6 +135,8 @@ class LockWorkload:
 
         def on_transit(member: str, seconds: float) -> None:
             holder.member, holder.is_slow = member, holder.is_slow or seconds > MAX_TRANSIT
+            if holder.passed_at < world.now - seconds - 1e-9:  # a new member keeps no place before its first refusal
+                holder.passed_at = -inf
 
         if not holder.has_given_up:
             request = Request(change, "", partial(self._check_grant, holder), on_transit, holder.cancelled.add)
