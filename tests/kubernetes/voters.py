@@ -104,12 +104,12 @@ def scale(replicas):
 
 
 def scale_in_outage(pods):
-    """The new pods find only each other, and one of the first pods, which has lost its volume."""
+    """The new pods find only each other, and one of the first pods, which has lost its volume. They all wait."""
     with keep_down(pods[1:]):
         delete_volumes(pods[:1])
         scale(len(PODS))
         for pod in (pods[0], *ADDED_PODS):
-            wait_until(lambda pod=pod: read_status(pod).get("ready", False))
+            wait_until(lambda pod=pod: "of initial_voters" in read_status(pod).get("not_ready_reason", ""))
         error = kubectl("exec", ADDED_PODS[0], "--", "gossip-grpc", "kv", "create", "job", "second", fails=True)
         assert all(pod in error for pod in pods[1:]), error
     wait_for_voters(PODS)
