@@ -178,8 +178,14 @@ async def test_an_export_of_etcd_counts_what_it_lacks(node):
 
 
 async def test_a_prefix_selects_from_an_export_of_etcd(node):
-    done = await load(node, export((b"a/1", b"", 0), (b"b/1", b"", LEASE)), options="--format etcd --prefix a/")
-    assert (done.exit_code, "--keys-only" in done.stderr, await read_all(node)) == (1, True, {})
+    done = await load(node, export((b"a/1", b"", 0), (b"b/1", b"v", LEASE)), options="--format etcd --prefix a/")
+    assert (done.exit_code, await read_all(node)) == (0, {"a/1": ""})
+
+
+async def test_an_export_of_etcd_without_values_erases_none(node):
+    await node.kv.put("a/1", "kept")
+    done = await load(node, export((b"a/1", b"", 0)), options="--format etcd")
+    assert (done.exit_code, "--keys-only" in done.stderr, await read_all(node)) == (2, True, {"a/1": "kept"})
 
 
 GOOD = export((b"a", b"1", 0))
