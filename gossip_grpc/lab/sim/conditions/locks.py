@@ -164,7 +164,7 @@ class LockWorkload:
             waiter = queues.find_waiter(holder.name, other.ident)
             if waiter is not None and waiter.request.wait and not other.is_slow:  # a mere try has no turn
                 self._violations.append(f"locks: {holder.name} at {holder.node} has passed a waiter at {now:.3f} s")
-            elif other.member == host.name and not other.is_served:
+            elif other.member == host.name and not other.is_served and now < other.begun_at + WAIT_SECONDS:
                 other.passed_at = now
                 self._check_kept_place(other)
 
