@@ -99,7 +99,6 @@ ELSEWHERE = {
     "client/transport/pipeline/routing.py": "streams",
     "process/security/sources.py": "hashes the bytes of a file, to notice that it was replaced",
     "node/embedding/worker_slots.py": "a lock file",
-    "process/runtime/srv_lookup.py": "the system's resolv.conf",
     "process/runtime/directories.py": "what its workers have written",
     "client/limiter/host/database.py": "the table of rate limits",
     "node/host_node/__main__.py": "the pipe from its parent",
@@ -114,7 +113,6 @@ ELSEWHERE = {
     "node/storage/log_marker.py": "its marker of that log",
     "node/storage/backup_files.py": "a backup",
     "node/storage/journal.py": "the journal of the history",
-    "node/web/origins.py": "the system's resolv.conf",
     "node/web/page.py": "the page of the package",
 }
 """What modules read that people have not written."""

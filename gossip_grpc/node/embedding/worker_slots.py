@@ -74,8 +74,8 @@ class WorkerSlot(DirectoryLock):
 
     def is_kept_by_child(self) -> bool:
         """Whether the child may be meant to run the slot's node, because no ancestor has started it."""
-        files = sys.modules.get("gossip_grpc.node.storage.files")  # a process that has not imported it runs no node
-        return self.may_pass_to_child and not (files and files.is_used_by_parent(self.data_dir))
+        storage = sys.modules.get("gossip_grpc.node.storage.data_directory")  # a process without it runs no node
+        return self.may_pass_to_child and not (storage and storage.is_used_by_parent(self.data_dir))
 
     @classmethod
     def acquire_first_free(cls, directory: Path) -> WorkerSlot:

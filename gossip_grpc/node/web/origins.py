@@ -9,18 +9,15 @@ whatever its other headers say: a page can set many of those, and a proxy can ch
 
 import socket
 from collections.abc import Collection
-from contextlib import suppress
-from pathlib import Path
 from urllib.parse import urlsplit
 
+from gossip_grpc.common.platforms.resolver import read_resolver_lines
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.node.web.http import HttpExchange
 from gossip_grpc.process.config import addresses
 
 PRIVATE_DOMAINS = ("consul", "home.arpa", "internal", "local", "svc")
 """Public DNS has no names under these."""
-
-RESOLV_CONF = Path("/etc/resolv.conf")
 
 
 class OriginRules:
@@ -95,8 +92,7 @@ def _host_of(origin: str) -> str:
 def _read_search_domains() -> list[str]:
     """Return the domains in which this machine looks up short names. It trusts their DNS already."""
     found: list[str] = []
-    with suppress(OSError):
-        for line in RESOLV_CONF.read_text(encoding="ascii", errors="replace").lower().splitlines():
-            if line.startswith(("search", "domain")):
-                found = [name.removesuffix(".") for name in line.split()[1:]]
+    for line in map(str.lower, read_resolver_lines() or ()):
+        if line.startswith(("search", "domain")):
+            found = [name.removesuffix(".") for name in line.split()[1:]]
     return [name for name in found if "." in name]  # a top-level domain is open to strangers

@@ -1,20 +1,17 @@
 """Resolves SRV names (RFC 2782), which neither `getaddrinfo` nor gRPC can do. Every function here blocks."""
 
-import os
 import time
 from contextlib import suppress
 from io import StringIO
-from pathlib import Path
 from typing import Any, NamedTuple
 
 lazy from dns.exception import DNSException
 lazy from dns.name import Name
 lazy from dns.resolver import NXDOMAIN, Answer, NoAnswer, Resolver
 
+from gossip_grpc.common.platforms.resolver import read_resolver_lines
 from gossip_grpc.common.srv_names import parse_srv_name
 from gossip_grpc.process.config import addresses
-
-RESOLV_CONF = Path("/etc/resolv.conf")
 
 QUERY_TIMEOUT = 1.0
 """Seconds to wait for one response."""
@@ -63,14 +60,13 @@ def look_up_srv_ranks(address: str) -> dict[str, SrvRank]:
 
 def _configure_resolver() -> Resolver:
     """Follow the C library, which skips an invalid line of `resolv.conf`, and asks 127.0.0.1 if it finds no server."""
-    if os.name == "nt":  # dnspython reads the registry
+    if (found := read_resolver_lines()) is None:  # dnspython reads the registry
         return Resolver()
     lines, fallback = [], "nameserver 127.0.0.1"
-    with suppress(OSError):
-        for line in RESOLV_CONF.read_text("ascii", "replace").split("\n"):
-            with suppress(ValueError, DNSException):
-                Resolver(configure=False).read_resolv_conf(StringIO(f"{fallback}\n{line}"))
-                lines.append(line)
+    for line in found:
+        with suppress(ValueError, DNSException):
+            Resolver(configure=False).read_resolv_conf(StringIO(f"{fallback}\n{line}"))
+            lines.append(line)
     has_server = any(line.split()[:1] == ["nameserver"] and line.split()[1:] for line in lines)
     resolver = Resolver(configure=False)
     resolver.read_resolv_conf(StringIO("\n".join(lines if has_server else [fallback, *lines])))

@@ -4,8 +4,9 @@ mypy for win32 and darwin finds the calls that a system lacks. This finds condit
 """
 
 import ast
-import importlib
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import pytest
@@ -88,11 +89,8 @@ def test_the_rules_find_what_they_forbid(rule, source: str) -> None:
     assert any(map(rule, ast.walk(ast.parse(source))))
 
 
-def test_a_lazy_import_reports_the_real_error(monkeypatch: pytest.MonkeyPatch) -> None:
-    def fail(_: str) -> None:
-        raise AttributeError("module 'os' has no attribute 'fork'")
-
-    monkeypatch.delitem(vars(gossip_grpc), "Client", raising=False)
-    monkeypatch.setattr(importlib, "import_module", fail)
-    with pytest.raises(ImportError, match="'os' has no attribute 'fork'"):
-        from gossip_grpc import Client  # noqa: F401, PLC0415
+@pytest.mark.real
+def test_a_lazy_import_reports_the_real_error() -> None:
+    fault = "import os, gossip_grpc; del os.fork; os.register_at_fork = lambda **_: os.fork"
+    command = [sys.executable, "-c", f"{fault}; from gossip_grpc import Client"]
+    assert "has no attribute 'fork'" in subprocess.run(command, capture_output=True, text=True, check=False).stderr

@@ -150,7 +150,7 @@ def test_a_crash_in_a_migration_leaves_the_old_format(name: str, step: int, tmp_
     with contextlib.closing(sqlite3.connect(path / data_directory.DATABASE)) as connection:
         before = list(connection.iterdump())
     crash = (
-        "import os, signal, sqlite3, sys; from gossip_grpc.node.storage import files, schema\n"
+        "import os, signal, sqlite3, sys; from gossip_grpc.node.storage import data_directory, migrations\n"
         "def killed(connection):\n"
         "    connection.execute('PRAGMA cache_size = 1')  # so that changes get into the file before the commit\n"
         "    step(connection)\n"

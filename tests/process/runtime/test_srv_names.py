@@ -89,7 +89,7 @@ def configure_system(dns, monkeypatch, tmp_path):
         return resolver
 
     monkeypatch.setattr("gossip_grpc.process.runtime.srv_lookup.Resolver", create_resolver)
-    monkeypatch.setattr("gossip_grpc.process.runtime.srv_lookup.RESOLV_CONF", path)
+    monkeypatch.setattr("gossip_grpc.common.platforms.resolver.RESOLV_CONF", path)
     return lambda text: path.write_text(text, "latin-1")
 
 

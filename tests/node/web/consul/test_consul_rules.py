@@ -225,7 +225,7 @@ async def test_a_foreign_web_page_neither_reads_nor_writes(node: Node) -> None:
 def open_port(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
     """Apply the rules of a port that other machines reach, in the search domain corp.example."""
     (resolv_conf := tmp_path / "resolv.conf").write_text("nameserver 192.0.2.1\nsearch corp.example. example\n")
-    monkeypatch.setattr(origins, "RESOLV_CONF", resolv_conf)
+    monkeypatch.setattr("gossip_grpc.common.platforms.resolver.RESOLV_CONF", resolv_conf)
     monkeypatch.setattr(
         port, "OriginRules", lambda listed, own, **_: origins.OriginRules(listed, own, is_loopback=False)
     )
