@@ -12,7 +12,7 @@ from grpc_status import rpc_status
 
 VARYING = re.compile(
     r"(.*_)?(clock|generation|sequence|incarnation|version|token|hash|fingerprint|id|bytes|number|at|seconds)"
-    r"|root_clocks|rank|phi|detail|since|uptime|cursor"
+    r"|clocks|root_clocks|rank|phi|detail|since|uptime|cursor"
 )
 """The names of the fields that differ between two runs. Only their presence is compared."""
 
