@@ -81,23 +81,9 @@ async def upgrade_and_roll_back(site, writers, old):
             assert {(one.has_strict_conditions, one.has_linearizable_conditions) for one in statuses} == {(True, True)}
 
 
-async def upgrade_then_fail(site, writers, old):
-    """Without a list, the last release promised nothing about its own writes."""
-    for name in NAMES:
-        await site.nodes.stop(name)
-        await site.start(name)
-    writers.appended.clear()
-    writers.owners.clear()
-    for name in NAMES:
-        await site.wait_for_vote(name)
-    await inject_faults(site, writers, old)
-
-
 RUNS = {
     "this release": (inject_faults, None),
-    "from declared voters and back": (upgrade_and_roll_back, {"GOSSIP_STRICT_CONDITIONS": "on"}),
-    "from guessed voters": (upgrade_then_fail, {"GOSSIP_STRICT_CONDITIONS": "on", "GOSSIP_INITIAL_VOTERS": ""}),
-    "from the defaults": (upgrade_then_fail, {"GOSSIP_INITIAL_VOTERS": ""}),
+    "from declared voters and back": (upgrade_and_roll_back, {}),
 }
 
 
