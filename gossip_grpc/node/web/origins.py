@@ -1,7 +1,7 @@
 """Keeps the pages of other sites from calling the HTTP port through their visitor's browser.
 
 A page may call the node if it is the node's own, or is listed in `http_origins`. Its origin is its own if that equals
-the request's Host, and that host is not one whose address a stranger could switch to the node's (DNS rebinding).
+the request's Host, and that host is not one whose address an attacker could switch to the node's (DNS rebinding).
 
 Browsers send Origin with every method but GET and HEAD. So a GET that returns data is judged by its Host alone,
 whatever its other headers say: a page can set many of those, and a proxy can change all.
@@ -95,4 +95,4 @@ def _read_search_domains() -> list[str]:
     for line in map(str.lower, read_resolver_lines() or ()):
         if line.startswith(("search", "domain")):
             found = [name.removesuffix(".") for name in line.split()[1:]]
-    return [name for name in found if "." in name]  # a top-level domain is open to strangers
+    return [name for name in found if "." in name]  # a top-level domain is open to anyone

@@ -187,7 +187,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         written = self._registry.deregister(key, node_id)
         session = common.encode_session([written[-1].dot], written[-1].clock) if written else common_pb2.Session()
         listed_at = instances.find_listing_nodes(store, key)
-        if is_permanent:  # after a crash it would return for good, whereas any other registration ends by itself
+        if is_permanent:  # after a crash it would return permanently, whereas any other registration ends by itself
             await self._node.wait_durable(self._node.resolve_durability(common_pb2.DURABILITY_UNSPECIFIED))
         return {"found": bool(written), "session": session, "listed_at": listed_at}
 
