@@ -23,6 +23,7 @@ def test_a_public_class_can_be_inspected_and_mocked(kind):
     mock.create_autospec(kind)
 
 
+@pytest.mark.real
 def test_importing_the_package_is_enough_to_name_a_class_as_the_reference_does():
     program = "import gossip_grpc.client; gossip_grpc.client.groups.KeyValue, gossip_grpc.client.queries.Queries"
     subprocess.run([sys.executable, "-c", program], check=True, timeout=60)
