@@ -5,7 +5,7 @@
   <modelVersion>4.0.0</modelVersion>
   <groupId>io.gossip</groupId>
   <artifactId>gossip-grpc-client</artifactId>
-  <version>0.12.0</version>
+  <version>0.13.0</version>
   <name>gossip-grpc client</name>
   <description>A client for gossip-grpc clusters, with failover, and the generated stubs of the API.</description>
 

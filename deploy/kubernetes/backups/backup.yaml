@@ -18,7 +18,7 @@ spec:
           securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
           initContainers:
             - name: backup
-              image: registry.example/team/gossip-grpc:0.12.0
+              image: registry.example/team/gossip-grpc:0.13.0
               args: [backup, --force, /backups/new.db, --address, "gossip-grpc:7947", --cluster-key-file, /gossip/cluster.key]
               securityContext: &restricted {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
               volumeMounts: [{name: backups, mountPath: /backups}, {name: key, mountPath: /gossip}]

@@ -15,7 +15,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
   containers:
     - name: wait
-      image: registry.example/team/gossip-grpc:0.12.0
+      image: registry.example/team/gossip-grpc:0.13.0
       command: [/usr/lib/gossip-grpc/bin/python, -c, "import time; time.sleep(3600)"]
       securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
       volumeMounts: [{name: volume, mountPath: /data}]

@@ -20,7 +20,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 65532, fsGroup: 65532, seccompProfile: {type: RuntimeDefault}}
       containers:
         - name: restore
-          image: registry.example/team/gossip-grpc:0.12.0
+          image: registry.example/team/gossip-grpc:0.13.0
           args: [restore, /backups/Monday.db, --data-dir, /data/state, --node-id, staging-gossip-grpc-0, --cluster, default.staging-gossip-grpc]
           securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
           volumeMounts: [{name: backups, mountPath: /backups}, {name: data, mountPath: /data}]

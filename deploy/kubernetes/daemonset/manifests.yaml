@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   podSelector:
     matchLabels:
@@ -39,7 +39,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
@@ -55,7 +55,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -73,7 +73,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   type: ClusterIP
   # Each pod gets the node of its own machine.
@@ -92,7 +92,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   selector:
     matchLabels:
@@ -123,7 +123,7 @@ spec:
       # Kubernetes creates a hostPath for root, and does not apply fsGroup to it.
       initContainers:
         - name: share-volume
-          image: localhost/gossip-grpc:0.12.0
+          image: localhost/gossip-grpc:0.13.0
           imagePullPolicy: IfNotPresent
           command: [/usr/lib/gossip-grpc/bin/python, -c, "import os; os.chown('/data', 0, os.getgid()); os.chmod('/data', 0o770)"]
           resources:
@@ -145,7 +145,7 @@ spec:
             - {name: data, mountPath: /data}
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.12.0
+          image: localhost/gossip-grpc:0.13.0
           imagePullPolicy: IfNotPresent
           args: [node]
           # A node rejects a GOSSIP_ variable that it does not know, but ignores an unknown DEFAULT_GOSSIP_ one, so older images start too.

@@ -12,7 +12,7 @@ spec:
       enableServiceLinks: false
       initContainers:
       - name: gossip
-        image: localhost/gossip-grpc:0.12.0
+        image: localhost/gossip-grpc:0.13.0
         imagePullPolicy: IfNotPresent
         args:
         - node

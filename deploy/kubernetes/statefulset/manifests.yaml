@@ -8,7 +8,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   podSelector:
     matchLabels:
@@ -38,7 +38,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   maxUnavailable: 1
   # A pod that is not ready serves no clients, so it must not block the drain of a machine.
@@ -57,7 +57,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 data:
   # A pod has its own network namespace, so no other program can bind its client port.
   GOSSIP_CLIENT_ACCEPTORS: "16"
@@ -71,7 +71,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   clusterIP: None
   publishNotReadyAddresses: true
@@ -89,7 +89,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   type: ClusterIP
   selector:
@@ -106,7 +106,7 @@ metadata:
   labels:
     app.kubernetes.io/instance: gossip-grpc
     app.kubernetes.io/name: gossip-grpc
-    app.kubernetes.io/version: 0.12.0
+    app.kubernetes.io/version: 0.13.0
 spec:
   selector:
     matchLabels:
@@ -159,7 +159,7 @@ spec:
               app.kubernetes.io/instance: "gossip-grpc"
       containers:
         - name: node
-          image: localhost/gossip-grpc:0.12.0
+          image: localhost/gossip-grpc:0.13.0
           imagePullPolicy: IfNotPresent
           args: [node]
           # A node rejects a GOSSIP_ variable that it does not know, but ignores an unknown DEFAULT_GOSSIP_ one, so older images start too.

@@ -114,7 +114,7 @@ async def test_a_node_leaves_its_load_balancer_only_while_another_member_can_wri
             await next_state(states, is_ready=True, has_problem=True)
             assert (await health.read()).status == NOT_SERVING
             state = await cluster_pb2_grpc.ClusterServiceStub(channel).WatchNode(WATCH_NODE).read()
-            assert state.is_ready  # or Go clients of 0.6.0 would not read
+            assert state.is_ready
             paths = ("/readyz", "/readyz?exclude=disk", "/livez")
             assert [(await ask(a.http_address, path)).status for path in paths] == [503, 200, 200]
             assert "gossip_disk_failing 1" in (await ask(a.http_address, "/metrics")).text
