@@ -89,6 +89,9 @@ _WRITE_RETRY = "write retry"
 _HEARTBEAT, _GIVE_UP = "heartbeat", "give up"
 """Name the deadlines of the next heartbeat, and of an unhealthy registration with `deregister_after`."""
 
+_REVIEW = "review"
+"""Names the deadline of the next search for orders of maintenance that have outlived their instances."""
+
 _DEFINING_FIELDS = "is_permanent", "tags", "metadata", "weight", "zone", "hold", "stored_check"
 
 
@@ -105,7 +108,7 @@ class RegistryDriver(Protocol):
         """Return the plan of a stored health check, or None if the node cannot run it."""
 
     def request_tick(self) -> None:
-        """Note that `deadline()` has passed because of an input of the engine. Must not call the state machine."""
+        """Note that `deadline()` has changed because of an input of the engine. Must not call the state machine."""
 
     def report_failure(self, error: Exception, key: str) -> None:
         """Report an unexpected error in the handling of one instance."""
@@ -167,6 +170,8 @@ class Registrations:
             key, holder = due
             if holder == _WRITE_RETRY:
                 self._write_with_retry(key, now)
+            elif holder == _REVIEW:
+                self._run_guarded(key, partial(self._review_orders, now))
             elif holder == _HEARTBEAT:
                 self._run_guarded(key, partial(self._miss_heartbeat, self.instances[key], now))
             else:
@@ -438,6 +443,34 @@ class Registrations:
         put = partial(self._engine.writes.put, key, DEREGISTERED, ttl=DEREGISTERED_TTL, is_urgent=True)
         return self._driver.apply_write(put)
 
+    # Maintenance that ends with its instance
+
+    def _plan_review(self, now: float) -> None:
+        if self._deadlines.time_of(name := (MAINTENANCE_PREFIX, _REVIEW)) == math.inf:
+            self._deadlines.set(name, now + maintenance.REVIEW_INTERVAL)
+
+    def _review_orders(self, now: float) -> None:
+        """End the orders whose instances have ended elsewhere, or with a node. A new one may precede its instance."""
+        if orders := maintenance.list_ending_orders(self._store):
+            self._plan_review(now)
+        if self._engine.sync_state.has_majority:  # otherwise the nodes that seem gone may have the instances
+            latest = self._store.unix_milliseconds(now - maintenance.REVIEW_INTERVAL)
+            with suppress(ProtocolError):  # the next review tries again
+                self._end_orders(one for one in orders if one.stored.maintenance.start_time.ToMilliseconds() <= latest)
+
+    def _end_orders(self, orders: Iterable[maintenance.Order]) -> None:
+        """Delete those that have no instance. While its writer is a member, no other node could safely tell that."""
+        store, own = self._store, self._store.origin.node_id
+        for order in orders:
+            writer, sequence = cast("Record", store.registers.get(order.key)).dot
+            key = instances.key_of(order.stored.maintenance, own)
+            if writer.node_id == own:
+                is_needed = key in self.instances or any(one.is_attended for one in self._find_other_records(key))
+            else:  # an order can overtake the record of its member
+                is_needed = writer.node_id in store.members() or store.coverage.sequence(writer) < sequence
+            if not is_needed:
+                self._driver.apply_write(partial(self._engine.writes.delete, order.key, is_urgent=True))
+
     # Inputs from the node
 
     def on_health(self, held: LocalInstance, health: Health, now: float) -> None:
@@ -494,6 +527,8 @@ class Registrations:
             if record is not None and record.origin.node_id == store.origin.node_id and not _is_mark(record):
                 records[key] = record
         self._may_reuse_clocks = former is not None and former.has_crashed
+        if maintenance.list_ending_orders(store):
+            self._plan_review(now)
         for key, record in records.items():
             if isinstance(key, str) and key.startswith(instances.PREFIX) and key not in self.instances:
                 self._run_guarded(key, partial(self._restore_instance, record, former, now))
@@ -559,6 +594,8 @@ class Registrations:
         if key.startswith(MAINTENANCE_PREFIX):
             for affected in maintenance.list_affected_keys(self._store, key, instances.PREFIX):
                 self._store.registers.touch(affected)
+            self._plan_review(self._store.now)
+            self._driver.request_tick()
         elif self.instances and (held := self.instances.get(key_at_node(key, self._store.origin.node_id))) is not None:
             self._changed_elsewhere[held] = None
             self._driver.request_tick()
@@ -674,6 +711,8 @@ class Registrations:
         if held is None:
             if stored is not None or key in store.leases.dropped:
                 self._driver.apply_write(partial(writes.delete, key, is_urgent=is_urgent))
+            name = key_at_node(key, "").removeprefix(instances.PREFIX)
+            self._end_orders(maintenance.list_ending_orders(store, name))
             return
         # A record of an earlier generation disappears with that generation, so it must be rewritten.
         if (value := self._encode_record(held)) != stored or record is None or record.origin != store.origin:

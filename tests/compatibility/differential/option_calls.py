@@ -321,6 +321,7 @@ def use_new_fields(node):
     node.call("DiscoveryService.Register", "permanent", registration=lasting, is_permanent=True)
     node.call("DiscoveryService.Heartbeat", **instance, problem="why", session=session)
     node.call("DiscoveryService.List", "by its ID", local_id="one")
+    node.call("DiscoveryService.StartMaintenance", "with an end", **instance, reason="why", ends_with_instance=True)
     node.call("DiscoveryService.Deregister", "permanent", **instance)
 
 

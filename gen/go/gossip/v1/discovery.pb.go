@@ -735,9 +735,11 @@ type StoredMaintenance struct {
 	// The host of that node's peer address; empty if that is a loopback address.
 	Host string `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
 	// For a node: the further addresses of its machine at which it had instances at each call. At most 256.
-	Addresses     []string `protobuf:"bytes,6,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Addresses []string `protobuf:"bytes,6,rep,name=addresses,proto3" json:"addresses,omitempty"`
+	// As in StartMaintenance.
+	EndsWithInstance bool `protobuf:"varint,7,opt,name=ends_with_instance,json=endsWithInstance,proto3" json:"ends_with_instance,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *StoredMaintenance) Reset() {
@@ -810,6 +812,13 @@ func (x *StoredMaintenance) GetAddresses() []string {
 		return x.Addresses
 	}
 	return nil
+}
+
+func (x *StoredMaintenance) GetEndsWithInstance() bool {
+	if x != nil {
+		return x.EndsWithInstance
+	}
+	return false
 }
 
 // A health check that a node runs against an instance, or the heartbeats that it awaits from one.
@@ -2449,9 +2458,12 @@ type DiscoveryServiceStartMaintenanceRequest struct {
 	// Why, in 1 to 200 printable characters.
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// As in Register.
-	Session       *Session `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Session *Session `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
+	// Only for an instance: also end once no running node has it registered, or this node is forgotten. It does not
+	// shorten a maintenance that was started without it.
+	EndsWithInstance bool `protobuf:"varint,7,opt,name=ends_with_instance,json=endsWithInstance,proto3" json:"ends_with_instance,omitempty"`
+	unknownFields    protoimpl.UnknownFields
+	sizeCache        protoimpl.SizeCache
 }
 
 func (x *DiscoveryServiceStartMaintenanceRequest) Reset() {
@@ -2524,6 +2536,13 @@ func (x *DiscoveryServiceStartMaintenanceRequest) GetSession() *Session {
 		return x.Session
 	}
 	return nil
+}
+
+func (x *DiscoveryServiceStartMaintenanceRequest) GetEndsWithInstance() bool {
+	if x != nil {
+		return x.EndsWithInstance
+	}
+	return false
 }
 
 // Response of StartMaintenance.
@@ -2927,14 +2946,15 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\anode_id\x18\x04 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x129\n" +
 	"\n" +
-	"start_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"\xca\x01\n" +
+	"start_time\x18\x06 \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"\xf8\x01\n" +
 	"\x11StoredMaintenance\x128\n" +
 	"\vmaintenance\x18\x01 \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12\x17\n" +
 	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x12\x12\n" +
 	"\x04site\x18\x03 \x01(\tR\x04site\x12\x1c\n" +
 	"\tinstances\x18\x04 \x03(\x06R\tinstances\x12\x12\n" +
 	"\x04host\x18\x05 \x01(\tR\x04host\x12\x1c\n" +
-	"\taddresses\x18\x06 \x03(\tR\taddresses\"\xc4\x02\n" +
+	"\taddresses\x18\x06 \x03(\tR\taddresses\x12,\n" +
+	"\x12ends_with_instance\x18\a \x01(\bR\x10endsWithInstance\"\xc4\x02\n" +
 	"\x05Check\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +
@@ -3065,14 +3085,15 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12#\n" +
 	"\ris_incomplete\x18\x1f \x01(\bR\fisIncomplete\x12\x1c\n" +
-	"\treturning\x18  \x01(\rR\treturning\"\xd0\x01\n" +
+	"\treturning\x18  \x01(\rR\treturning\"\xfe\x01\n" +
 	"'DiscoveryServiceStartMaintenanceRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04port\x18\x03 \x01(\rR\x04port\x12\x17\n" +
 	"\anode_id\x18\x04 \x01(\tR\x06nodeId\x12\x16\n" +
 	"\x06reason\x18\x05 \x01(\tR\x06reason\x12,\n" +
-	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xb0\x01\n" +
+	"\asession\x18\x06 \x01(\v2\x12.gossip.v1.SessionR\asession\x12,\n" +
+	"\x12ends_with_instance\x18\a \x01(\bR\x10endsWithInstance\"\xb0\x01\n" +
 	"(DiscoveryServiceStartMaintenanceResponse\x128\n" +
 	"\vmaintenance\x18\x01 \x01(\v2\x16.gossip.v1.MaintenanceR\vmaintenance\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1c\n" +

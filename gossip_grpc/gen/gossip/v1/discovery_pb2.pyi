@@ -456,12 +456,15 @@ class StoredMaintenance(_message.Message):
     INSTANCES_FIELD_NUMBER: _builtins.int
     HOST_FIELD_NUMBER: _builtins.int
     ADDRESSES_FIELD_NUMBER: _builtins.int
+    ENDS_WITH_INSTANCE_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node in whose network the addresses are."""
     site: _builtins.str
     """The site of that node. Like `host`, it places the addresses even after the node has been forgotten."""
     host: _builtins.str
     """The host of that node's peer address; empty if that is a loopback address."""
+    ends_with_instance: _builtins.bool
+    """As in StartMaintenance."""
     @_builtins.property
     def maintenance(self) -> Global___Maintenance:
         """The maintenance."""
@@ -483,10 +486,11 @@ class StoredMaintenance(_message.Message):
         instances: _abc.Iterable[_builtins.int] | None = ...,
         host: _builtins.str = ...,
         addresses: _abc.Iterable[_builtins.str] | None = ...,
+        ends_with_instance: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["maintenance", b"maintenance"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "host", b"host", "instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "site", b"site"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["addresses", b"addresses", "ends_with_instance", b"ends_with_instance", "host", b"host", "instances", b"instances", "maintenance", b"maintenance", "node_id", b"node_id", "site", b"site"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1417,6 +1421,7 @@ class DiscoveryServiceStartMaintenanceRequest(_message.Message):
     NODE_ID_FIELD_NUMBER: _builtins.int
     REASON_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
+    ENDS_WITH_INSTANCE_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The instance's service. Empty for a node."""
     address: _builtins.str
@@ -1429,6 +1434,10 @@ class DiscoveryServiceStartMaintenanceRequest(_message.Message):
     """
     reason: _builtins.str
     """Why, in 1 to 200 printable characters."""
+    ends_with_instance: _builtins.bool
+    """Only for an instance: also end once no running node has it registered, or this node is forgotten. It does not
+    shorten a maintenance that was started without it.
+    """
     @_builtins.property
     def session(self) -> _common_pb2.Session:
         """As in Register."""
@@ -1442,10 +1451,11 @@ class DiscoveryServiceStartMaintenanceRequest(_message.Message):
         node_id: _builtins.str = ...,
         reason: _builtins.str = ...,
         session: _common_pb2.Session | None = ...,
+        ends_with_instance: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "ends_with_instance", b"ends_with_instance", "node_id", b"node_id", "port", b"port", "reason", b"reason", "service", b"service", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

@@ -280,9 +280,10 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     ) -> discovery_pb2.DiscoveryServiceStartMaintenanceResponse:
         asked = await self._parse_maintenance(request, context)
         asked.reason = maintenance.check_reason(request.reason)
-        started, count, record = await self._write_durably(
-            partial(start_maintenance, self._node.engine, asked), context
-        )
+        if request.node_id and request.ends_with_instance:
+            raise LocalError("ends_with_instance needs an instance; omit it, or node_id", field="ends_with_instance")
+        start = partial(start_maintenance, self._node.engine, asked, ends_with_instance=request.ends_with_instance)
+        started, count, record = await self._write_durably(start, context)
         return discovery_pb2.DiscoveryServiceStartMaintenanceResponse(
             maintenance=started, instances=count, session=common.encode_session([record.dot], record.clock)
         )

@@ -15,7 +15,9 @@ MAX_ADDRESSES = 256
 """The addresses of a machine in its node's order. Repeated calls add to them, and displace the oldest."""
 
 
-def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[Maintenance, int, Record]:
+def start_maintenance(
+    engine: Engine, asked: Maintenance, now: float, *, ends_with_instance: bool = False
+) -> tuple[Maintenance, int, Record]:
     """Write an order, and return it with the number of its registered instances and its record.
 
     Raises:
@@ -32,11 +34,12 @@ def start_maintenance(engine: Engine, asked: Maintenance, now: float) -> tuple[M
     if earlier := _find_orders(store, asked):
         stored.CopyFrom(earlier[0].stored)
         stored.maintenance.reason = asked.reason
+        stored.ends_with_instance &= ends_with_instance
     elif len(maintenance.read_orders(store).by_key) >= MAX_ORDERS:
         raise LimitError(f"{MAX_ORDERS:,} instances and nodes are in maintenance; end some, or name whole nodes")
     else:
         node_id = asked.node_id or _locate(store, asked).node_id
-        stored = StoredMaintenance(maintenance=asked, node_id=node_id)
+        stored = StoredMaintenance(maintenance=asked, node_id=node_id, ends_with_instance=ends_with_instance)
         stored.site, stored.host = site_of(store, node_id), host_of(store, node_id)
         stored.maintenance.start_time.FromMilliseconds(store.unix_milliseconds(now))
     present = instances.list_on_machine(store, asked.node_id, now)

@@ -134,13 +134,12 @@ async def _send_heartbeat(request: ConsulRequest, instance: Instance, problem: s
 async def _remove(request: ConsulRequest, instance: Instance) -> None:
     scope = discovery_pb2.DEREGISTER_SCOPE_NODE
     asked = discovery_pb2.DiscoveryServiceDeregisterScopedRequest(**_identify(instance), scope=scope)
-    response = await request.call("DiscoveryService/DeregisterScoped", asked)
-    if instance.maintenance.service and not response.listed_at:  # in Consul it ends with the registration
-        await _end_maintenance(request, instance)
+    await request.call("DiscoveryService/DeregisterScoped", asked)
 
 
 async def _start_maintenance(request: ConsulRequest, instance: Instance | Registration, reason: str) -> None:
     asked = discovery_pb2.DiscoveryServiceStartMaintenanceRequest(**_identify(instance), reason=reason)
+    asked.ends_with_instance = True  # as in Consul
     await request.call("DiscoveryService/StartMaintenance", asked)
 
 

@@ -7,6 +7,7 @@ import pytest
 
 from gossip_grpc import Node
 from gossip_grpc.errors import LocalError
+from gossip_grpc.node.discovery import maintenance
 from gossip_grpc.node.web.consul import definitions
 from gossip_grpc.node.web.consul.definitions import parse_definition
 from gossip_grpc.node.web.consul.requests import ConsulRequest
@@ -140,6 +141,67 @@ async def test_maintenance_ends_on_request_or_with_the_registration(node: Node) 
         await put(node, f"agent/service/{end}")
         await register(node)
         assert len((await get(node, "health/service/web?passing")).document) == 1
+
+
+async def list_reasons(node: Node) -> list[str]:
+    return [one.reason async for one in node.list_maintenance()]
+
+
+async def wait_for_no_maintenance(node: Node) -> None:
+    await until(lambda: not maintenance.read_orders(node.engine.store).by_key)
+
+
+async def test_maintenance_ends_when_the_node_gives_up_on_the_instance(
+    node: Node, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(definitions, "MIN_DEREGISTER_AFTER", 1)
+    await register(node, Check={"TTL": "1h", "Status": "passing", "DeregisterCriticalServiceAfter": "1s"})
+    await put(node, "agent/service/maintenance/web?enable=true")
+    await put(node, "agent/check/fail/service:web")
+    await wait_for_health(node, {})
+    await register(node)
+    assert len((await get(node, "health/service/web?passing")).document) == 1
+
+
+async def test_a_native_maintenance_outlasts_a_deregistration(node: Node) -> None:
+    await register(node)
+    await node.start_maintenance("web", 80, address="127.0.0.1", reason="disk")
+    for path in ("deregister/web", "maintenance/web?enable=true&reason=disk", "deregister/web"):
+        await put(node, f"agent/service/{path}")
+        await register(node)
+        assert await list_reasons(node) == ["disk"]
+
+
+async def test_maintenance_lasts_until_the_last_node_loses_the_instance(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "REVIEW_INTERVAL", 0.2)
+    async with cluster(2) as nodes:
+        for node in nodes:
+            await register(node, Address="192.0.2.7")
+        await put(nodes[0], "agent/service/maintenance/web?enable=true&reason=disk")
+        await agree(*nodes)
+        await put(nodes[0], "agent/service/deregister/web")
+        assert await list_reasons(nodes[0]) == ["disk"]
+        await put(nodes[1], "agent/service/deregister/web")
+        await wait_for_no_maintenance(nodes[1])
+
+
+async def test_maintenance_survives_a_restart_but_not_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance, "REVIEW_INTERVAL", 0.2)
+    async with cluster(2) as (one, other):
+        settings = config("c", one, data_dir=str(tmp_path))
+        async with Node(settings) as node:
+            await node.wait_ready()
+            await register(node)
+            await put(node, "agent/service/maintenance/web?enable=true&reason=disk")
+            await agree(one, other, node)
+        await get(one, "kv/a?stale&index=1&wait=1s")  # outlasts some reviews
+        async with Node(settings) as node:
+            await node.wait_ready()
+            await get(node, "kv/a?stale&index=1&wait=1s")
+            assert await list_reasons(node) == ["disk"]
+        await wait_for_health(one, {})
+        await one.forget("c")
+        await wait_for_no_maintenance(other)
 
 
 @pytest.mark.parametrize(
