@@ -3,8 +3,9 @@
 A page may call the node if it is the node's own, or is listed in `http_origins`. Its origin is its own if that equals
 the request's Host, and that host is not one whose address an attacker could switch to the node's (DNS rebinding).
 
-Browsers send Origin with every method but GET and HEAD. So a GET that returns data is judged by its Host alone,
-whatever its other headers say: a page can set many of those, and a proxy can change all.
+Browsers send Origin with every method but GET and HEAD. So a GET that returns data is judged by its Host, whatever
+its other headers say: a page can set many of those, and a proxy can change all. Only the scrape targets, which
+Prometheus may fetch under any name, also rely on `may_be_browser`.
 """
 
 import socket
@@ -74,6 +75,11 @@ class OriginRules:
         """Whether only the site's own DNS can define a name, such as that of a container or a Kubernetes service."""
         name = _name_of(host)
         return not self._is_loopback and ("." not in name or name.removesuffix(".").endswith(self._private_suffixes))
+
+
+def may_be_browser(exchange: HttpExchange) -> bool:
+    """A page cannot change Accept-Encoding, which a browser always sends, and never as gzip alone, as Go does."""
+    return exchange.headers.get("accept-encoding", "gzip") != "gzip"
 
 
 def _name_of(host: str) -> str:

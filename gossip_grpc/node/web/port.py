@@ -23,7 +23,7 @@ from gossip_grpc.node.web.comparison import ClusterComparison
 from gossip_grpc.node.web.consul.api import ConsulApi, adopt_token, is_consul_path
 from gossip_grpc.node.web.http import HttpExchange, HttpListener
 from gossip_grpc.node.web.metrics import Metrics
-from gossip_grpc.node.web.origins import OriginRules
+from gossip_grpc.node.web.origins import OriginRules, may_be_browser
 from gossip_grpc.node.web.page import Overview, StaticFiles
 from gossip_grpc.node.web.targets import ScrapeTargets
 from gossip_grpc.process.config import Config, addresses
@@ -228,8 +228,8 @@ class HttpPort:
         self._origin_rules.check_origin(exchange)
         if exchange.method not in ("GET", "HEAD") or exchange.headers.get("origin"):
             return
-        # Prometheus may use any name for `TARGETS`, which has no values. And a foreign page has no valid token.
-        is_guarded = is_consul_path(exchange.path) or self._is_loopback
+        # Prometheus on another machine may use any name for `TARGETS`. And a foreign page has no valid token.
+        is_guarded = exchange.path != TARGETS or self._is_loopback or may_be_browser(exchange)
         if is_guarded and not (self._verifies_tokens and token_of(HttpCaller(exchange))):
             self._origin_rules.check_host(exchange)
 

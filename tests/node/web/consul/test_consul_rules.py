@@ -12,7 +12,7 @@ from gossip_grpc.node.web import connection_limits, origins, port
 from gossip_grpc.process.security.access import Role, format_entry, new_token
 from gossip_grpc.process.security.cluster_key import new_key
 from tests.node.web.consul.calls import block, count_waiting, get, put, register, send
-from tests.node.web.test_http import ask, connect
+from tests.node.web.test_http import ask, ask_strictly, connect
 from tests.support.nodes import config, until
 from tests.support.ports import closed_port
 
@@ -246,6 +246,23 @@ async def test_a_port_for_other_machines_serves_keys_only_under_names_that_no_st
             }
             assert [host for host, reply in replies.items() if reply.body == b"secret"] == trusted
         assert b"add http://page.example:8500 to http_origins" in replies["page.example:8500"].body
+
+
+async def test_scrape_targets_reach_prometheus_under_any_name_but_no_foreign_page() -> None:
+    async with Node(config(http_listen="0.0.0.0:0", insecure="on")) as node:
+        await node.wait_ready()
+        await node.renew("web", 80, address="192.0.2.7")
+        address = node.http_address.replace("0.0.0.0", "127.0.0.1")  # noqa: S104
+
+        async def status_of(host: str, path: str = "/sd/prometheus", **headers: str) -> int:
+            headers |= {"user_agent": "Prometheus/3.0", "x_prometheus_refresh_interval_seconds": "60"}  # as a page can
+            return (await ask_strictly(address, path, "GET", b"", host=host, **headers)).status
+
+        assert await status_of("name.example") == await status_of("name.example", accept_encoding="gzip") == 200
+        for encodings in ("gzip, deflate", "identity"):  # a browser sends the second if the page asks for a range
+            assert await status_of("name.example", accept_encoding=encodings) == 403
+            assert await status_of("gossip.infra.svc", accept_encoding=encodings) == 200
+        assert await status_of("name.example", "/v1/catalog/services") == 403
 
 
 @pytest.mark.usefixtures("open_port")
