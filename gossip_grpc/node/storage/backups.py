@@ -12,9 +12,11 @@ from typing import IO, NamedTuple
 
 from gossip_grpc.common import paths
 from gossip_grpc.common.platforms.permissions import give_to_directory_owner
-from gossip_grpc.core.model.changes import DiskChanges, OriginState, StoredRecord
+from gossip_grpc.core.crdt.counter.share_tables import ShareTables
+from gossip_grpc.core.model.changes import Area, ChangeLog, DiskChanges, OriginState, StoredRecord
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Kind, Origin
+from gossip_grpc.core.model.records import RELEASED, Kind, Origin
+from gossip_grpc.core.replica.usage import Usage
 from gossip_grpc.errors import ConfigError, LocalError, Reason
 from gossip_grpc.node.storage import (
     files,
@@ -314,6 +316,31 @@ def inspect(path: Path) -> DatabaseSummary:
             guards=guards,
             file_bytes=database.stat().st_size + (log.stat().st_size if paths.exists(log) else 0),
         )
+
+
+def estimate_live_bytes(directory: Path) -> int:
+    """Estimate the memory of a directory's data as a node does, without loading it. Safe while a node is running.
+
+    Deleted data and the windows of rate limits do not count, because they give way to other data. The result is 0 if
+    there is no database that this user can read.
+
+    Raises:
+        ConfigError: the database is damaged.
+    """
+    if not os.access(database := directory / DATABASE, os.R_OK):
+        return 0
+    set_keys: set[str] = set()
+    with _open_snapshot(database) as connection:
+        usage = Usage(schema.read_head(connection).node_id, ShareTables(ChangeLog()), set_keys)
+        rows = row_codec.read_records(
+            connection, OriginTable(connection), ClockOffsets(), "WHERE window_length IS NULL"
+        )
+        for record, area, _, _ in rows:
+            if area is Area.SLOT and not record.is_tombstone and record.lease != RELEASED:
+                usage.count(record, 1)
+                if record.kind is Kind.SET_ELEMENT:
+                    set_keys.add(record.slot[0])
+    return usage.memory_bytes
 
 
 def read_stored_records(path: Path, prefix: str = "", *, members: bool = False) -> Iterator[StoredRecord]:

@@ -146,6 +146,25 @@ async def test_config_check_rejects_a_database_that_the_node_would_reject(tmp_pa
     assert not (tmp_path / "new").exists()
 
 
+async def test_config_check_warns_if_the_live_data_fills_the_memory_limit(running: Node, tmp_path: Path) -> None:
+    async def check(limit: int) -> str:
+        (file := tmp_path / "node.toml").write_text(f"max_data_bytes = {limit}")
+        result = await run("config", "check", "--config", file, "--data-dir", tmp_path / "data", "--node-id", "a")
+        assert (result.exit_code, result.stdout) == (0, "OK\n"), result.output  # a full node starts
+        return result.stderr
+
+    large = {f"large/{number}": "v" * 1_000 for number in range(1_000)}
+    await running.kv.put_many(large)
+    await running.set.add("set", *map(str, range(100)))
+    await running.counter.add("counter")
+    used = (await running.status()).limits["max_data_bytes"].used
+    assert used is not None
+    assert f"takes about {used / 2**20:.1f} MiB of memory, and max_data_bytes is 1.0 MiB" in await check(1 << 20)
+    assert not await check(2 * used)
+    await asyncio.gather(*map(running.kv.delete, large))
+    assert not await check(used // 4)  # tombstones yield
+
+
 @pytest.mark.parametrize(
     ("free", "free_elsewhere", "is_beside"),
     [(10**12, 10**13, True), (10**6, 10**13, False), (10**6, 0, True), (1, 0, False)],
