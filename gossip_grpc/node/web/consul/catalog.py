@@ -2,6 +2,7 @@
 
 from collections.abc import AsyncGenerator, Callable, Iterable
 from contextlib import aclosing
+from dataclasses import replace
 from functools import partial
 from operator import itemgetter
 
@@ -15,7 +16,7 @@ from gossip_grpc.node.web.consul.documents import Document
 from gossip_grpc.node.web.consul.nodes import find_member, list_members
 from gossip_grpc.node.web.consul.queries import Query, check_synced, follow_keys, follow_members
 from gossip_grpc.node.web.consul.requests import ConsulRequest
-from gossip_grpc.node.web.consul.results import Result, build_list_result
+from gossip_grpc.node.web.consul.results import Result, build_list_result, encode_json
 
 type _Units = dict[str, int]
 type _Describe = Callable[[list[Instance], _Units], object]
@@ -127,9 +128,22 @@ def _query_instances(request: ConsulRequest, service: str, describe: _Describe) 
         is_unchecked = only_passing and not found and _has_returning_instances(request, service, has_tags)
         if is_unchecked or any(page.is_incomplete for page in pages):
             raise NotReadyError("nodes have only just started, so running instances may be missing; retry shortly")
-        return build_list_result(request, describe(found, documents.find_weight_units(listed)))
+        units = documents.find_weight_units(listed)
+        result = build_list_result(request, describe(found, units))
+        if request.has("near"):  # this order differs between nodes, so the index must not depend on it
+            return replace(result, body=encode_json(request, describe(_sort_by_distance(request, found), units)))
+        return result
 
     return Query(read, partial(follow_keys, request, (instances.prefix_of(service),)))
+
+
+def _sort_by_distance(request: ConsulRequest, found: list[Instance]) -> list[Instance]:
+    """Order instances by their zones as `resolve` does. Within a zone, those of the node in `near` come first."""
+    near, distances = request.read_parameter("near"), request.registry.distances
+    origin = find_member(request, request.node.config.node_id if near == "_agent" else near)
+    distance_to = distances.seen_from(origin.zone)
+    distances.measure_missing(found)
+    return sorted(found, key=lambda one: (distance_to(one.zone), one.node_id != origin.node_id))
 
 
 def _has_returning_instances(request: ConsulRequest, service: str, is_wanted: Callable[[Instance], bool]) -> bool:

@@ -25,7 +25,9 @@ class WriteRoute(NamedTuple):
     parameters: tuple[str, ...] = ()
 
 
-_CATALOG = ("index", "stale", "cached")  # `cached` only permits an older result
+_CATALOG = ("index", "stale", "consistent", "cached")
+"""`cached` only permits an older result. `consistent` needs a majority, as the default does: in Consul too, it does not
+order a read after a registration, which an agent acknowledges whether or not the servers have it."""
 
 ROUTES: dict[str, dict[str, ReadRoute | WriteRoute]] = {
     "kv/": {
@@ -37,8 +39,8 @@ ROUTES: dict[str, dict[str, ReadRoute | WriteRoute]] = {
     "catalog/nodes": {"GET": ReadRoute(catalog.query_nodes, _CATALOG)},
     "catalog/node/": {"GET": ReadRoute(catalog.query_node, _CATALOG)},
     "catalog/services": {"GET": ReadRoute(catalog.query_services, _CATALOG)},
-    "catalog/service/": {"GET": ReadRoute(catalog.query_service, (*_CATALOG, "tag"))},
-    "health/service/": {"GET": ReadRoute(catalog.query_health, (*_CATALOG, "tag", "passing"))},
+    "catalog/service/": {"GET": ReadRoute(catalog.query_service, (*_CATALOG, "tag", "near"))},
+    "health/service/": {"GET": ReadRoute(catalog.query_health, (*_CATALOG, "tag", "near", "passing"))},
     "health/checks/": {"GET": ReadRoute(catalog.query_checks, _CATALOG)},
     "health/node/": {"GET": ReadRoute(catalog.query_node_checks, _CATALOG)},
     "health/state/": {"GET": ReadRoute(catalog.query_state, _CATALOG)},
