@@ -9,8 +9,9 @@ from itertools import islice
 
 import pytest
 
-from gossip_grpc import AsyncClient, Client, LockHeldError
+from gossip_grpc import AsyncClient, Client, LockHeldError, ResourceExhaustedError
 from gossip_grpc.client import lock_waiters
+from gossip_grpc.node.conditions.admission import Admission
 from tests.support.nodes import blocking_cluster, cluster, until, wait_until
 
 LIMIT = 2
@@ -118,3 +119,73 @@ def test_a_waiter_may_join_while_another_thread_reads_the_line(monkeypatch):
         others.enter_context(waiters[1])
         monkeypatch.setattr(lock_waiters, "islice", switch_threads)
     assert woken[:2] == [1, 2]
+
+
+def test_a_waiter_that_has_its_turn_is_not_woken_again_and_again():
+    woken = []
+    with lock_waiters.Waiter("client", "job", partial(woken.append, None)) as first:
+        assert first.take_turn(60)
+        for _ in range(10):
+            with lock_waiters.Waiter("client", "job", list):
+                pass
+    assert len(woken) <= 1
+
+
+class SlowSite:
+    """Makes each acquisition take a tenth of a second, and notes how many were open at once."""
+
+    def __init__(self, monkeypatch):
+        self.open = self.most = 0
+        monkeypatch.setattr(lock_waiters, "BUSY_CALLS", LIMIT)
+        monkeypatch.setattr(lock_waiters, "MAX_FIRST_TRIES", LIMIT)
+        monkeypatch.setattr(Admission, "wait_for_room", self.delay)
+
+    async def delay(self, *_):
+        self.open += 1
+        self.most = max(self.most, self.open)
+        await asyncio.sleep(0.1)
+        self.open -= 1
+
+
+async def take_lock(client, name, wait=None):
+    async with client.lock(name, wait=wait):
+        pass
+
+
+async def test_a_burst_of_acquisitions_reaches_the_site_a_few_at_a_time(monkeypatch):
+    site = SlowSite(monkeypatch)
+    async with cluster(1, has_voters=True) as [node], AsyncClient(node.client_address) as client:
+        await asyncio.gather(*[take_lock(client, f"order/{number}") for number in range(20)])
+        assert site.most == 2 * LIMIT
+
+
+def test_a_burst_of_threads_reaches_the_site_a_few_at_a_time(monkeypatch):
+    site = SlowSite(monkeypatch)
+    with blocking_cluster(1) as [node], Client(node.client_address) as client, ThreadPoolExecutor(20) as pool:
+        list(pool.map(lambda number: client.lock(f"order/{number}").release(), range(20)))
+        assert site.most < 10  # threads can pass the check together
+
+
+async def test_an_overloaded_client_rejects_the_late_acquisitions_while_the_others_have_time_left(monkeypatch):
+    SlowSite(monkeypatch)
+    async with cluster(1, has_voters=True) as [node], AsyncClient(node.client_address) as client:
+        begun_at = time.monotonic()
+        takers = [take_lock(client, f"order/{number}", wait=3) for number in range(200)]
+        errors = [error for error in await asyncio.gather(*takers, return_exceptions=True) if error]
+        assert 2 <= time.monotonic() - begun_at < 2.9
+        assert 100 < len(errors) < 200 - 2 * LIMIT
+        assert {(type(error), error.may_have_taken_effect) for error in errors} == {(ResourceExhaustedError, False)}
+
+
+async def test_a_first_try_that_finds_its_lock_held_joins_the_queue_and_blocks_no_free_lock(monkeypatch):
+    monkeypatch.setattr(lock_waiters, "BUSY_CALLS", 0)
+    monkeypatch.setattr(lock_waiters, "MAX_FIRST_TRIES", 1)
+    async with (
+        cluster(1, has_voters=True) as [node],
+        AsyncClient(node.client_address) as client,
+        asyncio.TaskGroup() as tasks,
+        node.lock("job"),
+    ):
+        tasks.create_task(take_lock(client, "job"))
+        await until(lambda: count_waiters(node, "job") == 1)
+        await take_lock(client, "free", wait=2)
