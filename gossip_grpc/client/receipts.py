@@ -125,6 +125,8 @@ class Receipt:
     def add(self, token: Session) -> None:
         """Add the token of a write."""
         self.has_writes = True
+        if token.is_partial:
+            self.has_unknown_write = True
         if token.dots or token.complete:
             self._unconfirmed.add(token)
             self._log.add(token)

@@ -1,6 +1,7 @@
 """A wait for copies names a member only if that member has received the caller's events."""
 
 import asyncio
+import base64
 import shutil
 import sqlite3
 from contextlib import asynccontextmanager, closing
@@ -209,6 +210,18 @@ async def test_a_token_that_leaves_out_a_write_is_not_confirmed(pair, client):
     async with grpc.aio.insecure_channel(pair.nodes["a"].client_address) as channel:
         with pytest.raises(grpc.aio.AioRpcError, match="leaves out a write"):
             await ClusterServiceStub(channel).WaitForCopies(ClusterServiceWaitForCopiesRequest(session=token))
+
+
+async def test_a_token_keeps_its_mark_of_a_missing_write_when_it_is_passed_on(client):
+    written = await client.kv.put("sale", "1")
+    marked = written.to_bytes() + common_pb2.Session(is_partial=True).SerializeToString()  # as from a receipt in Go
+    token = Session.parse(str(written.merge(Session.parse(base64.urlsafe_b64encode(marked).decode())).without("")))
+    with pytest.raises(SessionLostError, match="leaves out a write"):
+        await client.wait_for_copies(session=token)
+    client.session = token
+    assert (await client.kv.get("sale")).value == "1"
+    with pytest.raises(SessionLostError, match="unknown outcome"):
+        await client.wait_for_copies()
 
 
 async def test_a_receipt_that_may_have_forgotten_a_write_is_not_confirmed(client):
