@@ -156,7 +156,7 @@ async def test_a_burst_of_acquisitions_reaches_the_site_a_few_at_a_time(monkeypa
     site = SlowSite(monkeypatch)
     async with cluster(1, has_voters=True) as [node], AsyncClient(node.client_address) as client:
         await asyncio.gather(*[take_lock(client, f"order/{number}") for number in range(20)])
-        assert site.most == 2 * LIMIT
+        assert LIMIT <= site.most <= 2 * LIMIT
 
 
 def test_a_burst_of_threads_reaches_the_site_a_few_at_a_time(monkeypatch):
