@@ -19,5 +19,9 @@ class ImportReporter:
 
 
 if __name__ == "__main__":
+    mode = sys.get_lazy_imports()
+    sys.set_lazy_imports("normal")
+    _ = asyncio, contextlib, json  # a finder cannot resolve its own lazy imports
+    sys.set_lazy_imports(mode)
     sys.meta_path.insert(0, ImportReporter)
     cli.main()

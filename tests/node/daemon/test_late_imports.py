@@ -7,6 +7,7 @@ import json
 from pathlib import Path
 
 import grpc
+import pytest
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 import gossip_grpc
@@ -89,7 +90,9 @@ async def use_rare_features(node, http_address):
         assert [one async for one in reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo([request])]
 
 
-async def test_rare_features_import_nothing_in_the_event_loop():
+@pytest.mark.parametrize("mode", ["normal", "all"])
+async def test_rare_features_import_nothing_in_the_event_loop(mode, monkeypatch):
+    monkeypatch.setenv("PYTHON_LAZY_IMPORTS", mode)
     async with asyncio.timeout(3 * DEADLINE), contextlib.AsyncExitStack() as stack:
         with_http = await ReportingNode.start("--node-id", "a", "--http-listen", "127.0.0.1:0")
         stack.push_async_callback(with_http.close)
