@@ -37,6 +37,7 @@ from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
 from gossip_grpc.core.model.limits import MAX_TTL
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.core.node.lifecycle import FormerRun
+from gossip_grpc.core.replica.new_features import require_upgraded_members
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
@@ -57,7 +58,6 @@ from gossip_grpc.node.discovery.local_instance import (
     LocalInstance,
     Phase,
 )
-from gossip_grpc.node.new_features import require_upgraded_members
 from gossip_grpc.process.config import addresses
 lazy from gossip_grpc.node.discovery.checks import CheckPlan
 

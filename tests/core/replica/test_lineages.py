@@ -119,17 +119,20 @@ def test_a_delete_of_an_expired_key_beats_a_touch_that_is_still_on_its_way():
     assert agree(one, other) is None
 
 
-def test_a_touch_waits_for_the_upgrade_of_the_running_members_and_roots_for_that_of_all():
+def test_touches_and_roots_wait_for_the_upgrade_of_all_members_even_of_those_that_are_down():
     engine = start()
     engine.writes.put("k", "v", 0.0, ttl=60_000)
     engine.store.merge([member(B, version=OLD)], 0.0)
     with pytest.raises(LocalError, match="upgrade b first"):
         engine.writes.touch("k", 90_000, 0.0)
     engine.store.leases.set_down("b", 0.0, down=True)
-    assert engine.writes.touch("k", 90_000, 0.0).is_touch
+    with pytest.raises(LocalError, match=r"upgrade b first\. It is down"):  # it would return, and miss the touch
+        engine.writes.touch("k", 90_000, 0.0)
     run_until(engine, 2.0)
     assert update(engine.store, "fresh").lineage is None
     engine.store.merge([member(B, 2, incarnation=2, version=NEW)], 2.0)
+    engine.writes.put("session", "v", 2.0, ttl=60_000)
+    assert engine.writes.touch("session", 90_000, 2.0).is_touch
     run_until(engine, 4.0)
     assert update(engine.store, "derived").lineage.root_clock > engine.store.get(Kind.REGISTER, ROOTS_SINCE_KEY).clock
 

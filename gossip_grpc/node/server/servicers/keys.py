@@ -12,6 +12,7 @@ from typing import Any
 from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.model.limits import MAX_BATCH, RESERVED_PREFIX, is_internal_key
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Record
+from gossip_grpc.core.replica.new_features import require_upgraded_members
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError, NotFoundError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import (
@@ -24,7 +25,6 @@ from gossip_grpc.node.calls.entry_pages import read_entry_page
 from gossip_grpc.node.conditions.forwarding import ConditionalWrites
 from gossip_grpc.node.conditions.messages import check_read_keys, encode_entries
 from gossip_grpc.node.history.recorder import HistoryRecorder
-from gossip_grpc.node.new_features import require_upgraded_members
 from gossip_grpc.node.peers.protocol import check_size
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.removals import cover_earlier_writes, write_batch_removal
