@@ -214,6 +214,15 @@ class MethodTable:
             self.record_failure(error, caller)
             raise
 
+    def authorize(self, name: str, request: Message, caller: Caller) -> None:
+        """Raise the error that a request would get for its size or its permissions, without handling it."""
+        try:
+            self._decode_request(self.find(name), request, caller)
+        except ProtocolError as error:
+            self.calls[name] += 1
+            self.record_failure(error, caller)
+            raise
+
     async def handle_unary(self, name: str, request: Request | AsyncIterator[Request], caller: Caller) -> Any:
         """Handle a call that has a single response.
 

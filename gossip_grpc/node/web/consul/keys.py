@@ -43,8 +43,14 @@ def query_keys(request: ConsulRequest) -> Query:
     return Query(partial(read, is_linearizable=True), follow, partial(read, is_linearizable=False))
 
 
-async def put_key(request: ConsulRequest) -> Result:
+def _check_write(request: ConsulRequest) -> None:
+    """A write may end after its first read, which needs no permission to write."""
     _check_clock(request)
+    request.authorize("KeyValueService/Delete", kv_pb2.KeyValueServiceDeleteRequest(key=request.name))
+
+
+async def put_key(request: ConsulRequest) -> Result:
+    _check_write(request)
     try:
         value = common_pb2.Value(text=request.body.decode())
     except UnicodeDecodeError:
@@ -62,7 +68,7 @@ async def put_key(request: ConsulRequest) -> Result:
 
 
 async def delete_keys(request: ConsulRequest) -> Result:
-    _check_clock(request)
+    _check_write(request)
     if request.read_flag("recurse"):
         return await _delete_prefix(request)
     change = kv_pb2.KeyValueServiceApplyRequest(deletes=[request.name])

@@ -130,6 +130,10 @@ class ConsulRequest:
         """Call a method such as `KeyValueService/Apply`."""
         return await self._methods.handle_unary(f"/gossip.v1.{method}", request, self.caller)
 
+    def authorize(self, method: str, request: Any) -> None:
+        """Raise LocalError unless the caller may make a call."""
+        self._methods.authorize(f"/gossip.v1.{method}", request, self.caller)
+
     def open_stream(self, method: str, request: Any) -> AsyncGenerator[Any]:
         return self._methods.handle_stream(f"/gossip.v1.{method}", request, self.caller)
 

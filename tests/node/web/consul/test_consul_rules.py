@@ -204,6 +204,17 @@ async def test_a_token_has_its_native_permissions(tmp_path: Path) -> None:
         assert (await send(node, "PUT", "agent/service/deregister/web", x_consul_token=reader)).status == 403
 
 
+@pytest.mark.parametrize("asked", ["PUT kv/a?cas=2", "PUT kv/b?cas=2", "DELETE kv/a?cas=2", "DELETE kv/b?recurse"])
+async def test_a_write_that_would_change_nothing_needs_the_permission_too(tmp_path: Path, asked: str) -> None:
+    access, reader, writer = tmp_path / "access.toml", new_token(), new_token()
+    access.write_text(format_entry("r", reader, Role.READ, {}) + format_entry("w", writer, Role.WRITE, {}))
+    async with Node(config(access_file=str(access))) as node:
+        await node.wait_ready()
+        await node.kv.put("a", "v")
+        method, path = asked.split()
+        assert [(await send(node, method, path, x_consul_token=one)).status for one in (reader, writer)] == [403, 200]
+
+
 @pytest.mark.real
 async def test_a_node_with_a_cluster_key_needs_its_token(tmp_path: Path) -> None:
     (key := tmp_path / "cluster.key").touch(0o600)
