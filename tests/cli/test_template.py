@@ -89,6 +89,25 @@ async def test_the_file_follows_the_cluster_and_is_kept_while_the_node_is_down(n
 
 
 @pytest.mark.real
+async def test_an_instance_with_a_host_name_appears_once_under_its_ip_address(
+    node: Node, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    records = {"a.example": ["10.0.0.3:1"], "alias.example": ["10.0.0.2:1"]}
+
+    async def look_up(host: str, port: int) -> list[str]:
+        return records.get(host, [])
+
+    monkeypatch.setattr("gossip_grpc.node.discovery.host_lookups.look_up", look_up)
+    monkeypatch.setattr("gossip_grpc.node.discovery.host_lookups.REFRESH_INTERVAL", 0.05)
+    for address in ("10.0.0.2", "alias.example", "misspelt.example", "a.example"):
+        await node.renew("web", 80, address=address, ttl=600)
+    async with running(node, WEB, out := tmp_path / "web.conf"):
+        await until_written(out, lambda text: text == "server 10.0.0.2:80;\nserver 10.0.0.3:80;\n")
+        records["a.example"] = ["10.0.0.1:1"]
+        await until_written(out, lambda text: text == "server 10.0.0.1:80;\nserver 10.0.0.2:80;\n")
+
+
+@pytest.mark.real
 async def test_after_sighup_a_template_is_read_again_and_a_wrong_one_is_rejected(node: Node, tmp_path: Path) -> None:
     out, source = tmp_path / "out", tmp_path / "in.j2"
     await node.kv.put("k", "one")
