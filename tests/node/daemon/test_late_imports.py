@@ -4,6 +4,7 @@ import ast
 import asyncio
 import contextlib
 import json
+import sys
 from pathlib import Path
 
 import grpc
@@ -11,6 +12,9 @@ import pytest
 from grpc_reflection.v1alpha import reflection_pb2, reflection_pb2_grpc
 
 import gossip_grpc
+from gossip_grpc import Node
+from gossip_grpc.process.runtime import late_imports
+from tests.support.nodes import config
 from tests.support.processes import DEADLINE, NodeProcess, settle
 
 PACKAGE = Path(gossip_grpc.__file__).parent
@@ -88,6 +92,18 @@ async def use_rare_features(node, http_address):
     async with grpc.aio.insecure_channel(node.client_address) as channel:
         request = reflection_pb2.ServerReflectionRequest(file_containing_symbol="gossip.v1.KeyValueService")
         assert [one async for one in reflection_pb2_grpc.ServerReflectionStub(channel).ServerReflectionInfo([request])]
+
+
+@pytest.mark.real
+async def test_a_node_whose_package_was_replaced_still_gives_its_other_diagnostics(monkeypatch):
+    async with Node(config(http_listen="")) as node:
+        await node.wait_ready()
+        complete = [name async for name, _ in node.diagnose()]
+        monkeypatch.setattr(late_imports, "_imported", set())
+        monkeypatch.setitem(sys.modules, "gossip_grpc.node.web.metrics", None)
+        files = {name: text async for name, text in node.diagnose()}
+    assert list(files) == complete
+    assert "restart the node" in files["metrics.txt"]
 
 
 @pytest.mark.parametrize("mode", ["normal", "all"])

@@ -38,8 +38,7 @@ async def report_files(node: RunningNode, status: Message) -> AsyncIterator[tupl
     yield "status.json", json.dumps(redact_document(json_format.MessageToDict(status)), indent=2)
     yield "configuration.json", _config_report(node)
     yield "members.json", _members_report(node)
-    await node.import_metrics()
-    yield "metrics.txt", redact_metrics(node.metrics())
+    yield "metrics.txt", await _metrics_report(node)
     yield "log.txt", "\n".join(logs.render_recent_events(redact_event))[-MAX_FILE_LENGTH:]
     stacks = _tasks_report() + await run_in_daemon_thread("read stacks", _threads_report)
     yield "tasks.txt", stacks[:MAX_FILE_LENGTH]
@@ -89,6 +88,15 @@ def _members_report(node: RunningNode) -> str:
         for name in names[:MAX_EXPLAINED_MEMBERS]
     ]
     return json.dumps({"members": len(names), "explained": redact_document(explained)}, indent=1)
+
+
+async def _metrics_report(node: RunningNode) -> str:
+    """A node without an HTTP port loads this code only now, from files that may belong to another release."""
+    try:
+        await node.import_metrics()
+        return redact_metrics(node.metrics())
+    except (ImportError, AttributeError) as error:
+        return f"# no metrics ({type(error).__name__}); if the package was replaced, restart the node\n"
 
 
 def _tasks_report() -> str:
