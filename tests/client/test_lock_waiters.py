@@ -11,6 +11,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, Client, LockHeldError, ResourceExhaustedError
 from gossip_grpc.client import lock_waiters
+from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.node.conditions.admission import Admission
 from tests.support.nodes import blocking_cluster, cluster, until, wait_until
 
@@ -175,6 +176,20 @@ async def test_an_overloaded_client_rejects_the_late_acquisitions_while_the_othe
         assert 2 <= time.monotonic() - begun_at < 2.9
         assert 100 < len(errors) < 200 - 2 * LIMIT
         assert {(type(error), error.may_have_taken_effect) for error in errors} == {(ResourceExhaustedError, False)}
+
+
+async def test_queued_acquisitions_outlast_an_outage_that_takes_most_of_their_wait(monkeypatch):
+    monkeypatch.setattr(lock_waiters, "BUSY_CALLS", LIMIT)
+    monkeypatch.setattr(lock_waiters, "MAX_FIRST_TRIES", LIMIT)
+
+    async def reject_during_outage(*_):
+        if time.monotonic() < outage_end:
+            raise LocalError("too few voters are reachable", reason=Reason.NO_MAJORITY)
+
+    async with cluster(1, has_voters=True) as [node], AsyncClient(node.client_address) as client:
+        outage_end = time.monotonic() + 6.1
+        monkeypatch.setattr(Admission, "wait_for_room", reject_during_outage)
+        await asyncio.gather(*[take_lock(client, f"order/{number}", wait=9) for number in range(10)])
 
 
 async def test_a_first_try_that_finds_its_lock_held_joins_the_queue_and_blocks_no_free_lock(monkeypatch):
