@@ -131,6 +131,11 @@ class Receipt:
             self._unconfirmed.add(token)
             self._log.add(token)
 
+    def includes_any(self, lost: str) -> bool:
+        """Whether some of these writes are among those that a node has reported as lost."""
+        writes = self._log.summarize()
+        return writes.without(lost) != writes
+
     def build_token(self, session: Session) -> Session:
         """Return a token of these writes, which also covers a session."""
         writes = self._log.summarize()

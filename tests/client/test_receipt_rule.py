@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 from google.protobuf.message_factory import GetMessageClass
 
-from gossip_grpc import AsyncClient, GossipError, SessionLostError
+from gossip_grpc import AsyncClient, GossipError, Session, SessionLostError
 from gossip_grpc.client.calls import ClientCall, RequestStream
 from gossip_grpc.gen.gossip import v1
 from gossip_grpc.gen.gossip.v1 import cluster_pb2, common_pb2
@@ -117,3 +117,4 @@ async def test_only_a_write_with_an_unknown_outcome_makes_all_later_waits_fail(s
                 await caller.wait_for_copies()
     await other.run(build_call(name))
     await other.wait_for_copies()
+    assert Session.parse(str(server.client.session)).is_partial == (outcome != "rejected")

@@ -132,6 +132,31 @@ async def test_every_wait_of_a_client_fails_after_a_loss_until_its_session_is_re
             assert await client.wait_for_copies(timeout=CALL_TIMEOUT)
 
 
+async def test_the_session_of_a_client_that_has_lost_its_write_serves_reads_but_proves_no_copies(monkeypatch):
+    shorten(monkeypatch, session_waits, "LOST_WRITE_TIMEOUT", 0.05)
+    async with cluster(3) as (doomed, *others):
+        await agree(doomed, *others)
+        addresses = [node.client_address for node in (doomed, *others)]
+        connect = partial(AsyncClient, addresses, shuffle=False, prefer_in_sync=False)
+        async with connect() as writer, connect() as reader, connect() as receiver:
+            await cut_off(doomed, *others)
+            await writer.kv.put("sale", "1")
+            await reader.kv.get("sale")
+            await doomed.stop()
+            await until(lambda: all(one.engine.membership.status("n0") == "DEAD" for one in others))
+            for client in writer, reader:
+                with pytest.raises(SessionLostError):
+                    await client.kv.get("sale")
+                await client.kv.put("other", "1")
+            assert await receiver.wait_for_copies(session=reader.session, timeout=CALL_TIMEOUT)
+            with pytest.raises(SessionLostError, match="leaves out a write"):
+                await receiver.wait_for_copies(session=writer.session, timeout=CALL_TIMEOUT)
+            receiver.adopt(writer.session)
+            assert (await receiver.kv.get("other")).value == "1"
+            writer.session = Session()
+            assert not writer.session.is_partial
+
+
 def upload_in_part(view):
     with pytest.raises(InvalidArgumentError) as caught:
         view.kv.put_many([*[("part", "1")] * MAX_BATCH_ENTRIES, ("", "1")])
