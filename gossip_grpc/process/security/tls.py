@@ -140,7 +140,8 @@ def explain_tls_failure(details: str) -> str:
         return "its certificate does not have the expected name, which is gossip-grpc with a cluster key"
     if "WRONG_VERSION_NUMBER" in details:
         return "it does not use TLS; give it the cluster key, or connect without the key"
-    if "failed to connect" in details and details.endswith("Socket closed"):
+    # grpcio closes a rejected connection silently. nghttp2 sends a TLS alert, which gRPC reports as corrupt data.
+    if "failed to connect" in details and details.endswith(("Socket closed", "(TSI_DATA_CORRUPTED)")):
         return (
             "it closed the connection immediately; it may require the cluster key, or a certificate that is from a CA "
             "it trusts, valid by its clock, and allowed for client authentication (extended key usage)"

@@ -12,7 +12,7 @@ import grpc.aio
 import pytest
 from cryptography import x509
 
-from gossip_grpc import ConfigError, Node
+from gossip_grpc import AsyncClient, CertificateFiles, ConfigError, Node, UnavailableError
 from gossip_grpc.gen.gossip.v1 import kv_pb2, kv_pb2_grpc, peer_pb2, peer_pb2_grpc, pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.node.calls import stream_checks
 from gossip_grpc.node.server.access import certificates
@@ -410,3 +410,10 @@ async def test_each_reason_for_a_rejected_handshake_is_logged_once(node, tmp_pat
     assert "certificate has expired" in expired
     assert "host=127.0.0.1" in expired
     assert "needs a subject alternative name" in unusual
+
+
+async def test_a_client_without_a_certificate_learns_that_it_needs_one(node, tmp_path):
+    security = CertificateFiles(str(tmp_path / "ca.crt"), name="node")
+    async with AsyncClient(node.client_address, security=security, retries=False, timeout=DEADLINE) as client:
+        with pytest.raises(UnavailableError, match="a certificate that is from a CA it trusts"):
+            await client.status()
