@@ -12,7 +12,7 @@ from threading import Thread
 from gossip_grpc.client.transport.failover import Target, Targets
 from gossip_grpc.common.srv_names import is_srv_name
 from gossip_grpc.process.runtime.process import Process, current_process
-lazy from gossip_grpc.process.runtime.srv_lookup import look_up_srv_ranks
+lazy from gossip_grpc.process.runtime.srv_lookup import import_resolver, look_up_srv_ranks
 
 SRV_REFRESH_INTERVAL, SRV_RETRY_INTERVAL = 5.0, 1.0
 """Minimum seconds between lookups: while the current node works, and while it does not."""
@@ -28,6 +28,7 @@ class SrvTargets(Targets):
 
     def __init__(self, addresses: Sequence[str], *, shuffle: bool) -> None:
         super().__init__(addresses, shuffle=shuffle)
+        import_resolver()
         self._sources = {one.address: [] if is_srv_name(one.address) else [one] for one in self._targets}
         self._targets = []
         self._shuffle = shuffle

@@ -2,11 +2,15 @@
 
 import time
 from contextlib import suppress
+from importlib import import_module
 from io import StringIO
 from typing import Any, NamedTuple
 
 lazy from dns.exception import DNSException
 lazy from dns.name import Name
+lazy from dns.rdata import get_rdata_class
+lazy from dns.rdataclass import RdataClass
+lazy from dns.rdatatype import RdataType
 lazy from dns.resolver import NXDOMAIN, Answer, NoAnswer, Resolver
 
 from gossip_grpc.common.platforms.resolver import read_resolver_lines
@@ -30,6 +34,14 @@ class SrvRank(NamedTuple):
 
     priority: int
     weight: int
+
+
+def import_resolver() -> None:
+    """Import what a lookup needs. A fork during another thread's import would leave the child's module locked."""
+    for module in ("dns.resolver", "encodings.idna"):
+        import_module(module)
+    for kind in ("A", "AAAA", "CNAME", "NS", "OPT", "SOA", "SRV"):
+        get_rdata_class(RdataClass.IN, RdataType[kind])
 
 
 def look_up_srv(address: str) -> dict[str, int]:

@@ -17,6 +17,7 @@ from gossip_grpc.node.peers import seeds
 from gossip_grpc.process.runtime.srv_lookup import look_up_srv
 from tests.cli.test_recovery_properties import run
 from tests.conftest import skip_or_fail
+from tests.hosts.programs import output
 from tests.support.nodes import blocking_cluster, config, until, wait_until
 from tests.support.ports import closed_port
 from tests.support.processes import DEADLINE
@@ -215,6 +216,24 @@ async def test_the_circuit_breaker_closes_when_the_name_appears(dns, node):
         dns.publish(node.client_address)
         await until(lambda: client.problem is None)
         assert (await client.status()).ready
+
+
+REPORTS_IMPORTS = """
+import sys, threading
+from gossip_grpc import Client
+
+late = []
+sys.addaudithook(lambda event, args: event == "import" and threading.current_thread().daemon and late.append(args[0]))
+with Client(sys.argv[1], timeout=600) as client:
+    client.status()
+print(late)
+"""
+
+
+@pytest.mark.real
+async def test_a_lookup_imports_nothing_that_a_fork_could_leave_locked(dns, node):
+    dns.publish(node.client_address)
+    assert await output(node, "-c", REPORTS_IMPORTS, dns.name) == "[]\n"
 
 
 def test_a_silent_dns_server_does_not_hold_a_call_beyond_its_deadline():
