@@ -6,12 +6,10 @@ from django.apps import AppConfig
 from django.conf import settings
 from django.core import checks
 from django.core.exceptions import ImproperlyConfigured
-lazy from rest_framework.settings import api_settings
 
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.integrations.django.conf import SiteOptions, SiteState, read_setting
 from gossip_grpc.integrations.django.rate_limits import check_middleware_options
-lazy from gossip_grpc.integrations.django import throttling
 
 _MIDDLEWARE = "gossip_grpc.integrations.django.rate_limit_middleware"
 
@@ -59,6 +57,11 @@ def check_throttles(**_: object) -> Iterator[checks.CheckMessage]:
     """Report missing and invalid rates of the default throttles, which the framework parses for each request."""
     if not getattr(settings, "REST_FRAMEWORK", {}).get("DEFAULT_THROTTLE_CLASSES"):
         return
+    # Not `lazy`, because Django reads every name of this module, and the framework is optional.
+    from rest_framework.settings import api_settings  # noqa: PLC0415  see above
+
+    from gossip_grpc.integrations.django import throttling  # noqa: PLC0415  likewise
+
     for kind in api_settings.DEFAULT_THROTTLE_CLASSES:
         try:
             if issubclass(kind, throttling.ScopedRateThrottle):
