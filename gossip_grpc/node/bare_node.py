@@ -15,7 +15,7 @@ import time
 from collections.abc import Awaitable, Callable, Coroutine, Mapping, Sequence
 from functools import partial
 from types import TracebackType
-from typing import Any, Self
+from typing import TYPE_CHECKING, Any, Self
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine, EngineSettings
@@ -62,9 +62,11 @@ from gossip_grpc.process.runtime.tasks import TaskSupervisor
 from gossip_grpc.version import __version__
 lazy from gossip_grpc.node.discovery import definitions
 lazy from gossip_grpc.node.discovery.dns_port import DnsPort
-lazy from gossip_grpc.node.spans import NodeSpans
 lazy from gossip_grpc.node.web.metrics import Metrics
 lazy from gossip_grpc.node.web.port import HttpPort
+
+if TYPE_CHECKING:
+    from gossip_grpc.node.spans import NodeSpans
 
 
 class BareNode:
@@ -265,6 +267,9 @@ class BareNode:
         """Create the span recorder, if tracing is enabled."""
         if self.config.tracing == "off":
             return None
+        # Not `lazy`: it fails without an extra, and tools such as freezegun read every name of a module.
+        from gossip_grpc.node.spans import NodeSpans  # noqa: PLC0415  see above
+
         return NodeSpans(self.config.node_id, code_of)
 
     def _render_metrics(self) -> str:

@@ -31,7 +31,6 @@ from gossip_grpc.common.backoff import Backoff
 from gossip_grpc.errors import Reason
 from gossip_grpc.process.runtime.fork_safety import use_grpc
 from gossip_grpc.process.security import Credentials, tls
-lazy from gossip_grpc.process.runtime.tracing import TracedChannel
 
 CONNECT_TIMEOUTS = Backoff(2.0, 16.0)
 """The timeout of a connection attempt, which grows while handshakes are too slow: 2, 2, 8, 8, then 16 seconds.
@@ -186,6 +185,9 @@ class ConnectionPool(ABC):
         interruptible = InterruptibleChannel(handle.channel)
         traced: Any = interruptible
         if connector.tracing:
+            # Not `lazy`: it fails without an extra, and tools such as freezegun read every name of a module.
+            from gossip_grpc.process.runtime.tracing import TracedChannel  # noqa: PLC0415  see above
+
             traced = TracedChannel(interruptible, target.address, is_async=interruptible.is_async)
         pipeline = self._create_pipeline(
             MetadataChannel(traced, settings.token, connector.cluster, connector.introduction)

@@ -20,7 +20,7 @@ from tests.support.processes import DEADLINE, NodeProcess, settle
 PACKAGE = Path(gossip_grpc.__file__).parent
 
 AT_START = {
-    "node/bare_node.py": "definitions DnsPort HttpPort NodeSpans",
+    "node/bare_node.py": "definitions DnsPort HttpPort",
     "node/daemon/process.py": "export_spans",
     "node/daemon/start.py": "logs run",
     "node/server/access/certificates.py": "check_authorities list_flaws list_issuer_names",
