@@ -13,7 +13,6 @@ What keeps a cluster working has a *reserve*, which it may use even if other dat
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
-from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
 from gossip_grpc.core.model.limits import EVENT_RESERVE, LOCK_RESERVE, SERVICE_RESERVE, WINDOW_ALLOWANCE, Limits
 from gossip_grpc.core.model.records import Deletion, Kind, Record, value_bytes_of
 from gossip_grpc.core.replica.store import Store
@@ -134,7 +133,7 @@ class Capacity:
         store, usage = self._store, self._store.usage
         olds = (old for slot in {draft[:2] for draft in drafts} if (old := store.get(*slot)) is not None)
         more += max(size - sum(value_bytes_of(old.kind, old.slot, old.content) for old in olds), 0) // BYTES_PER_RECORD
-        if not more or _is_fence(drafts):
+        if not more:
             return
         data_type, used = data_type_of(*drafts[-1][:3]), store.weight
         if data_type is not DataType.WINDOWS:
@@ -152,7 +151,7 @@ class Capacity:
 
     def _check_bytes(self, drafts: Sequence[Draft]) -> None:
         last_drafts = {draft[:2]: draft for draft in drafts}  # a slot shrinks only once
-        if (growth := sum(map(self._estimate_growth, last_drafts.values()))) <= 0 or _is_fence(drafts):
+        if (growth := sum(map(self._estimate_growth, last_drafts.values()))) <= 0:
             return
         self._measure_memory()
         store, usage, data_type = self._store, self._store.usage, data_type_of(*drafts[-1][:3])
@@ -183,8 +182,3 @@ class Capacity:
             return f"{data}, and its process uses {used / 2**20:,.0f} of the {limit / 2**20:,.0f} MiB that it may use"
         owner = f" at the member {self.limiting_member}, which must hold it too" if self.limiting_member else ""
         return f"{data}, and max_data_bytes is {self.data_limit / 2**20:,.1f} MiB{owner}"
-
-
-def _is_fence(drafts: Sequence[Draft]) -> bool:
-    """A fence ends an instance, which a full store must allow as it allows a delete."""
-    return len(drafts) == 1 and str(drafts[0][1]).startswith(FENCE_PREFIX)

@@ -213,7 +213,7 @@ class Registrations:
         if not self._is_repetition(held, claim):
             held.stamps |= dict.fromkeys(claim.holder_ids, stamp)
         try:
-            self._write_instance(key, is_urgent=bool(before[0]))
+            self._write_instance(key, is_urgent=bool(before[0]), needs_room=True)
         except Exception:
             held.claims, held.called_at, held.stamps = before
             if held.claims:
@@ -433,7 +433,7 @@ class Registrations:
         self._witness_stamps([fence.deregistered, *fence.holders.values()])
         ttl = MAX_TTL if instances.stored_instance(other.record).is_permanent else fences.FENCE_TTL
         put = partial(writes.put, key_of_fence(key, store.origin.node_id), value, ttl=ttl, is_urgent=True)
-        return self._driver.apply_write(put)
+        return self._driver.apply_write(partial(put, needs_room=False))  # like a delete, it ends an instance
 
     def _witness_stamps(self, stamps: Iterable[int]) -> None:
         """Keep the next write's clock from being below these stamps, so that a call that follows it has a later one."""
@@ -695,10 +695,11 @@ class Registrations:
                 self._driver.report_failure(error, key)
             self._deadlines.set((key, _WRITE_RETRY), now + WRITE_RETRY_INTERVAL)
 
-    def _write_instance(self, key: str, *, is_urgent: bool = True) -> None:
+    def _write_instance(self, key: str, *, is_urgent: bool = True, needs_room: bool = False) -> None:
         """Write or delete an instance's record, unless the store already matches.
 
-        Every write but that of a new instance is urgent, so a failing disk rejects only new instances.
+        Every write but that of a new instance is urgent, so a failing disk rejects only new instances. Only a claim
+        `needs_room`: the rest of a record is small, and a full node must not keep a failed instance in the lookups.
         """
         if self.is_closed:
             return
@@ -717,7 +718,8 @@ class Registrations:
         # A record of an earlier generation disappears with that generation, so it must be rewritten.
         if (value := self._encode_record(held)) != stored or record is None or record.origin != store.origin:
             self._witness_stamps(held.stamps.values())
-            self._driver.apply_write(partial(writes.put, key, value, node_bound=True, is_urgent=is_urgent))
+            put = partial(writes.put, key, value, node_bound=True, is_urgent=is_urgent, needs_room=needs_room)
+            self._driver.apply_write(put)
             self._changed[held] = None
 
 

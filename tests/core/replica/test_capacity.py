@@ -40,7 +40,7 @@ def test_a_full_store_renews_and_deletes_but_adds_no_ttl():
     engine.writes.put("session", "w", 0.0, ttl=1_000)
     engine.writes.put("\0web/1", "v", 0.0, node_bound=True)
     engine.writes.set_remove("set", ["element"], 0.0)
-    engine.writes.put(FENCE_PREFIX + "x" * 200_000, "", 0.0)
+    engine.writes.put(FENCE_PREFIX + "x" * 200_000, "", 0.0, needs_room=False)
     with pytest.raises(LimitError):
         engine.writes.put(keys[0], "v", 0.0, ttl=1_000)
     assert engine.writes.apply_batch((), keys, 0.0)

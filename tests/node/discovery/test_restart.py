@@ -110,6 +110,17 @@ async def test_a_restore_keeps_the_instances_with_a_ttl(tmp_path: Path, has_peer
                 assert await listed(node) == {"web": ("healthy", "")}
 
 
+async def test_a_full_node_takes_over_the_instances_of_its_backup(tmp_path: Path) -> None:
+    async with Node(config("a", data_dir=str(tmp_path / "old"))) as a:
+        await a.renew("web", 1, ttl=3600)
+        (tmp_path / "backup").write_bytes(b"".join([data async for data in a.backup()]))
+    backups.restore(tmp_path / "backup", tmp_path / "new")
+    async with Node(config("a", data_dir=str(tmp_path / "new"), max_data_bytes=1_000)) as a:
+        await a.wait_ready()
+        store = a.engine.store
+        assert len(store.leases.bound_to(store.origin, store.now)) == 1  # the backup's record is soon hidden
+
+
 def test_a_node_with_a_node_bound_set_element_restarts_without_an_error(tmp_path, caplog):
     with testing.cluster(1, data_dir=str(tmp_path)) as (node,):
         node.set.add("online", "ann", node_bound=True)

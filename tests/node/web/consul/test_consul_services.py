@@ -5,7 +5,7 @@ from pathlib import Path
 
 import pytest
 
-from gossip_grpc import Node
+from gossip_grpc import Node, ResourceExhaustedError
 from gossip_grpc.errors import LocalError
 from gossip_grpc.node.discovery import maintenance
 from gossip_grpc.node.web.consul import definitions
@@ -93,6 +93,26 @@ async def test_a_ttl_check_is_critical_at_first_and_after_it_expires(node: Node)
     assert (await send(node, "PUT", "agent/check/update/service:web", {"Status": "warning"})).status == 501
     for unknown in ("check/pass/web", "check/pass/service:", "service/deregister/db", "service/deregister/"):
         assert (await send(node, "PUT", f"agent/{unknown}")).status == 404
+
+
+async def test_a_full_node_publishes_changes_of_health_but_no_larger_definition() -> None:
+    async with cluster(1, max_data_bytes=1 << 20) as (node,):
+        check = {"TTL": "1h", "Status": "passing"}
+        await register(node, Check=check)
+        for name, size in (("large", 20), ("small", 0)):  # more than the reserve of instances
+            for port in range(1, 1_000):
+                filler = {"ID": f"{name}-{port}", "Name": name, "Port": port, "Tags": ["x" * 200]}
+                filler["Meta"] = {f"k{number}": "x" * 200 for number in range(size)}
+                if (await send(node, "PUT", "agent/service/register", filler)).status == 429:
+                    break
+        with pytest.raises(ResourceExhaustedError):  # noqa: PT012  any write may be the last
+            for length in range(0, 10_000, 10):
+                await node.kv.put("rest", "x" * length)
+        for verdict, count in ((f"fail/service:web?note={'x' * 200}", 0), ("pass/service:web", 1)):
+            await put(node, f"agent/check/{verdict}")
+            assert len(await node.resolve("web")) == count
+        larger = {"Name": "web", "Address": "127.0.0.1", "Port": 80, "Check": check, "Tags": ["x" * 200]}
+        assert (await send(node, "PUT", "agent/service/register", larger)).status == 429
 
 
 async def test_the_node_probes_an_instance_and_gives_up_on_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
