@@ -465,7 +465,9 @@ class Registrations:
             writer, sequence = cast("Record", store.registers.get(order.key)).dot
             key = instances.key_of(order.stored.maintenance, own)
             if writer.node_id == own:
-                is_needed = key in self.instances or any(one.is_attended for one in self._find_other_records(key))
+                is_unsure = not self._engine.sync_state.has_majority  # the nodes that seem down may be running
+                others = self._find_other_records(key)
+                is_needed = key in self.instances or any(one.is_attended or is_unsure for one in others)
             else:  # an order can overtake the record of its member
                 is_needed = writer.node_id in store.members() or store.coverage.sequence(writer) < sequence
             if not is_needed:

@@ -205,6 +205,18 @@ async def test_maintenance_lasts_until_the_last_node_loses_the_instance(monkeypa
         await wait_for_no_maintenance(nodes[1])
 
 
+async def test_a_minority_keeps_the_maintenance_of_an_instance_that_the_other_side_has() -> None:
+    async with cluster(2) as (one, other):
+        for node in (one, other):
+            await register(node, Address="192.0.2.7")
+        await put(one, "agent/service/maintenance/web?enable=true&reason=disk")
+        await agree(one, other)
+        await cut_off(one, other)
+        await until(lambda: "n1" in one.engine.store.leases.down)
+        await put(one, "agent/service/deregister/web")
+        assert await list_reasons(one) == ["disk"]
+
+
 async def test_maintenance_survives_a_restart_but_not_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(maintenance, "REVIEW_INTERVAL", 0.2)
     async with cluster(2) as (one, other):
