@@ -25,9 +25,8 @@ class WriteRoute(NamedTuple):
     parameters: tuple[str, ...] = ()
 
 
-_CATALOG = ("index", "stale", "consistent", "cached")
-"""`cached` only permits an older result. `consistent` needs a majority, as the default does: in Consul too, it does not
-order a read after a registration, which an agent acknowledges whether or not the servers have it."""
+_CATALOG = ("index", "stale", "cached")
+"""`cached` only permits an older result. `consistent` is missing, because a node's own replica cannot promise that."""
 
 ROUTES: dict[str, dict[str, ReadRoute | WriteRoute]] = {
     "kv/": {

@@ -1,26 +1,12 @@
-"""The options that Consul's load balancers and resolvers add to every read of the catalog."""
+"""The order that Consul's resolvers ask for with every read of the catalog."""
 
 from gossip_grpc import Node
-from tests.node.copies.test_copies import cut_off
 from tests.node.web.consul.calls import Reply, block, get, register, wait_for
-from tests.support.nodes import agree, cluster, config
+from tests.support.nodes import agree, config
 
 
 def list_ports(reply: Reply) -> list[int]:
     return [one.get("ServicePort") or one["Service"]["Port"] for one in reply.document]
-
-
-async def test_a_consistent_read_follows_the_catalog_and_fails_in_a_minority() -> None:
-    async with cluster(3) as (one, other, alone):
-        path = "health/state/any?consistent&"
-        await wait_for(alone, "catalog/services")
-        waiting = await block(alone, path, await get(alone, path))
-        await register(one)
-        assert [check["ServiceID"] for check in (await waiting).document] == ["web"]
-        assert list_ports(await get(alone, "catalog/service/web?consistent")) == [80]
-        await cut_off(alone, one, other)
-        await wait_for(alone, path, 500)
-        assert (await get(alone, f"{path}stale")).status == 400
 
 
 async def test_near_lists_a_nodes_instances_and_then_its_zone_under_one_index() -> None:

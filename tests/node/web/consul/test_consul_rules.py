@@ -21,6 +21,7 @@ async def test_what_cannot_be_honoured_is_rejected_and_never_looks_like_an_absen
     expected = {
         "GET health/service/web?filter=Service.Port%3D%3D1": 501,
         "GET health/service/web?node-meta=rack:9": 501,
+        "GET health/service/web?consistent": 501,
         "GET catalog/nodes?near=_agent": 501,
         "GET health/service/web?dc=elsewhere": 400,
         "GET health/service/web?passing=perhaps": 400,
