@@ -6,6 +6,7 @@ import (
 	"sync"
 	"time"
 
+	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 )
 
@@ -16,11 +17,20 @@ const (
 	triesPerSecond  = 50  // of all those together
 )
 
+// Thousands of acquisitions at once would delay the releases beyond their deadlines. So those of a busy client first try
+// their locks, a few at a time. A try never waits for a holder, so the tries proceed at the site's own pace.
+const (
+	busyCalls, maxFirstTries = 64, 16
+	minQueuedWait            = time.Second     // an acquisition with less time left makes its call at once
+	maxLateTime              = 2 * time.Second // a try with less time left, and under a third of its wait, yields to a long queue
+)
+
 // lockWaiters limits the calls in which one client waits for locks. A connection carries 1,000 calls. If waiters took all of
 // them, the release that they wait for could not be sent, and neither could a renewal.
 type lockWaiters struct {
 	mu             sync.Mutex
 	lines          map[string]*list.List // of *lockWaiter
+	firstTries     list.List             // of chan struct{}, which gets an item once that try may begin
 	atNode, trying int
 }
 
@@ -28,7 +38,7 @@ type lockWaiters struct {
 type lockWaiter struct {
 	all                         *lockWaiters
 	name                        string
-	place                       *list.Element
+	place, firstTry             *list.Element
 	turn                        chan struct{} // closed once the acquisition may make calls
 	hasTurn, isAtNode, isTrying bool
 }
@@ -69,8 +79,68 @@ func (w *lockWaiter) awaitTurn(ctx context.Context, wait time.Duration) error {
 	return nil
 }
 
+// awaitFirstTry returns when a busy client has room for the acquisition, or fails if that comes too late.
+func (w *lockWaiter) awaitFirstTry(ctx context.Context, left time.Duration) error {
+	turn, queuedAt := w.queueFirstTry(left), time.Now()
+	if turn == nil {
+		return nil
+	}
+	hasTurn := false
+	select {
+	case <-turn:
+		hasTurn = true
+	case <-time.After(left):
+	case <-ctx.Done():
+		return withEffect(status.FromContextError(ctx.Err()).Err(), false)
+	}
+	w.all.mu.Lock()
+	defer w.all.mu.Unlock()
+	queued := w.all.firstTries.Len()
+	if isLate := left-time.Since(queuedAt) < min(left/3, maxLateTime); hasTurn && (!isLate || queued <= busyCalls) {
+		return nil
+	}
+	return withEffect(newError(codes.ResourceExhausted, "DECISION_LIMIT",
+		"%d acquisitions of this client are waiting for the site, so this one was not sent; retry shortly, or acquire fewer locks at once", queued), false)
+}
+
+func (w *lockWaiter) queueFirstTry(left time.Duration) <-chan struct{} {
+	w.all.mu.Lock()
+	defer w.all.mu.Unlock()
+	if w.all.atNode < busyCalls && w.all.firstTries.Len() < maxFirstTries {
+		w.isAtNode = true // before another goroutine looks
+		w.all.atNode++
+		return nil
+	} else if left < minQueuedWait {
+		return nil
+	}
+	turn := make(chan struct{}, 1)
+	w.firstTry = w.all.firstTries.PushBack(turn)
+	w.all.startFirstTries()
+	return turn
+}
+
+func (all *lockWaiters) startFirstTries() {
+	for try, room := all.firstTries.Front(), maxFirstTries; try != nil && room > 0; try, room = try.Next(), room-1 {
+		notify(try.Value.(chan struct{}))
+	}
+}
+
+// endFirstTry lets the next acquisition try its lock.
+func (w *lockWaiter) endFirstTry() {
+	if w.firstTry != nil {
+		w.all.mu.Lock()
+		defer w.all.mu.Unlock()
+		w.all.firstTries.Remove(w.firstTry)
+		w.firstTry = nil
+		w.all.startFirstTries()
+	}
+}
+
 // beginCall returns 0 if the next call may wait at the node, and otherwise the time between two tries.
 func (w *lockWaiter) beginCall() time.Duration {
+	if w.firstTry != nil {
+		return minAcquisitionInterval
+	}
 	w.all.mu.Lock()
 	defer w.all.mu.Unlock()
 	w.uncount()
@@ -94,6 +164,7 @@ func (w *lockWaiter) uncount() {
 }
 
 func (w *lockWaiter) leave() {
+	w.endFirstTry()
 	w.all.mu.Lock()
 	defer w.all.mu.Unlock()
 	w.uncount()

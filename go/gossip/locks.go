@@ -120,6 +120,9 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 	if err := waiter.awaitTurn(ctx, wait); err != nil {
 		return err
 	}
+	if err := waiter.awaitFirstTry(ctx, wait-time.Since(begunAt)); err != nil {
+		return err
+	}
 	for hasWarned := false; ; {
 		sentAt := time.Now()
 		waitEnd, tryInterval := min(wait, sentAt.Sub(begunAt)+maxLockCallWait), waiter.beginCall()
@@ -150,6 +153,10 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 		isHeld, left := Reason(err) == "LOCK_HELD", wait-time.Since(begunAt)
 		if ctx.Err() != nil || !isHeld && !isOutage(err) || left <= 0 {
 			return err
+		}
+		if isHeld && waiter.firstTry != nil {
+			waiter.endFirstTry()
+			continue
 		}
 		if !isHeld && !hasWarned {
 			h.client.config.Logger.Warn("gossip: still trying to acquire a lock", "name", request.Name, "error", err)

@@ -31,10 +31,10 @@ instead delay the releases beyond their deadlines.
 MIN_QUEUED_WAIT = 1.0
 """An acquisition with fewer seconds left makes its call at once, because even a short queue could take that long."""
 
-LATE_SHARE = 1 / 3
+LATE_SHARE, MAX_LATE_SECONDS = 1 / 3, 2.0
 """A try whose turn comes with less of its `wait` left yields to those behind it. Else all would be nearly too late.
 
-`MIN_QUEUED_WAIT` is always enough. So a long queue that an outage has caused is still served afterwards.
+These seconds are always enough. So a long queue that an outage has caused is still served afterwards.
 """
 
 
@@ -79,7 +79,7 @@ class Waiter:
             is_busy = len(self._waiters.at_node) >= BUSY_CALLS or len(tries) >= MAX_FIRST_TRIES
             if not is_busy or wait_left < MIN_QUEUED_WAIT:
                 return True
-            tries[self] = min(LATE_SHARE * wait_left, MIN_QUEUED_WAIT)
+            tries[self] = min(LATE_SHARE * wait_left, MAX_LATE_SECONDS)
         has_turn = self in _list_head(tries, MAX_FIRST_TRIES)
         is_late = wait_left < tries[self] and len(tries) > BUSY_CALLS
         if (has_turn and is_late) or (not has_turn and wait_left <= 0):

@@ -13,7 +13,7 @@ from collections import Counter
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.client.lock_waiters import MAX_CALLS_PER_LOCK, MAX_WAITING_CALLS
+from gossip_grpc.client.lock_waiters import BUSY_CALLS, MAX_CALLS_PER_LOCK, MAX_FIRST_TRIES, MAX_WAITING_CALLS
 from gossip_grpc.client.operations.locks import release_lock, wait_for_change
 from gossip_grpc.core.conditional_call import unknown_outcome_error
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
@@ -173,6 +173,28 @@ async def test_a_client_that_waits_for_very_many_locks_keeps_its_hold_and_gets_t
                 await holder.finish("released")
             await (await last.expect("held")).finish("released")
             await program.call("close", "client")
+
+
+async def test_a_burst_of_acquisitions_reaches_the_site_a_few_at_a_time_and_sheds_the_late(node, connect, monkeypatch):
+    decide, is_open, arrived = ConditionalWrites.decide, asyncio.Event(), []
+
+    async def hold_back(self, request, context):
+        if request.HasField("lock") and not request.lock.token:
+            arrived.append(request.lock.name)
+            await is_open.wait()
+        return await decide(self, request, context)
+
+    monkeypatch.setattr(ConditionalWrites, "decide", hold_back)
+    for program in await connect(node.client_address):
+        is_open.clear()
+        arrived.clear()
+        burst = [request_lock(program, f"{program.name}/{number}", ttl=60) for number in range(2 * BUSY_CALLS)]
+        await until(lambda: len(set(arrived)) >= BUSY_CALLS + MAX_FIRST_TRIES)
+        await request_lock(program, "late", wait=1.5).expect("DECISION_LIMIT")
+        assert len(set(arrived)) == BUSY_CALLS + MAX_FIRST_TRIES, program
+        is_open.set()
+        for task in burst:
+            await task.expect("held")
 
 
 async def test_a_grant_after_a_wait_longer_than_the_ttl_is_valid_at_once(node, connect, calls):

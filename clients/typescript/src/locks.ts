@@ -228,6 +228,7 @@ async function acquire(
   }
 
   await waiter.awaitTurn(wait, signal);
+  await waiter.awaitFirstTry(wait - elapsed(), signal);
   signal?.throwIfAborted();
   for (let hasWarned = false; ;) {
     const sinceSent = startStopwatch();
@@ -254,6 +255,7 @@ async function acquire(
       signal?.throwIfAborted();
       const isHeld = error instanceof GossipError && error.reason === "LOCK_HELD";
       if (!(isHeld || isOutage(connection, error)) || elapsed() >= wait) throw error;
+      if (isHeld && waiter.endFirstTry()) continue;
       if (!isHeld && !hasWarned) connection.settings.warn(`still trying to acquire the lock ${name}: ${error.message}`);
       hasWarned ||= !isHeld;
       await pause(Math.max(Math.ceil(Math.min(interval - sinceSent(), wait - elapsed())), 0), signal);

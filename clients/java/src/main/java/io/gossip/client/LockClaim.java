@@ -54,6 +54,7 @@ final class LockClaim {
   HeldLock acquire() {
     try (var waiter = connection.lockWaiters.join(request.getName())) {
       waiter.awaitTurn(giveUpAt);
+      waiter.awaitFirstTry(giveUpAt);
       return callUntilHeld(waiter);
     }
   }
@@ -77,6 +78,8 @@ final class LockClaim {
         boolean isCancelled = connection.isClosed() || Context.current().isCancelled() || Thread.currentThread().isInterrupted();
         if (isCancelled || !(isHeld || error.isOutage()) || giveUpAt.isExpired()) {
           throw error;
+        } else if (isHeld && waiter.endFirstTry()) {
+          continue;
         } else if (!isHeld && !hasWarned) {
           Connection.LOG.log(WARNING, "still trying to acquire the lock " + request.getName() + ": " + error.getMessage());
           hasWarned = true;

@@ -1,9 +1,11 @@
 package io.gossip.client;
 
+import static java.util.concurrent.TimeUnit.MILLISECONDS;
 import static java.util.concurrent.TimeUnit.NANOSECONDS;
 
 import io.grpc.Context;
 import io.grpc.Deadline;
+import io.grpc.Status;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashSet;
@@ -21,9 +23,17 @@ final class LockWaiters {
   private static final int MAX_WAITING_CALLS = 400; // further acquisitions only try their locks
   private static final int TRIES_PER_SECOND = 50; // of all those together
 
+  // Thousands of acquisitions at once would delay the releases beyond their deadlines. So those of a busy client first try their
+  // locks, a few at a time. A try never waits for a holder, so the tries proceed at the site's own pace.
+  private static final int BUSY_CALLS = 64;
+  private static final int MAX_FIRST_TRIES = 16;
+  private static final long MIN_QUEUED_WAIT_MILLIS = 1000; // an acquisition with less time left makes its call at once
+  private static final long MAX_LATE_MILLIS = 2000; // a try with less time left, and under a third of its wait, yields to a long queue
+
   private final Map<String, Set<Waiter>> lines = new HashMap<>();
   private final Set<Waiter> atNode = new HashSet<>();
   private final Set<Waiter> trying = new HashSet<>();
+  private final Set<Waiter> firstTries = new LinkedHashSet<>();
 
   synchronized Waiter join(String name) {
     var waiter = new Waiter(name);
@@ -39,10 +49,15 @@ final class LockWaiters {
     return Math.clamp((SHARED_CALLS - atNode.size()) / lines.size(), 1, MAX_CALLS_PER_LOCK);
   }
 
+  private void startFirstTries() {
+    firstTries.stream().limit(MAX_FIRST_TRIES).forEach(waiter -> waiter.firstTry.countDown());
+  }
+
   /** An acquisition, until it is closed. */
   final class Waiter implements AutoCloseable {
     private final String name;
     private final CountDownLatch turn = new CountDownLatch(1);
+    private final CountDownLatch firstTry = new CountDownLatch(1);
 
     private Waiter(String name) {
       this.name = name;
@@ -50,10 +65,46 @@ final class LockWaiters {
 
     /** Returns when the acquisition may make calls, or when it has ended. Its next call then reports why. */
     void awaitTurn(Deadline giveUpAt) {
-      Context.CancellationListener onCancel = _ -> turn.countDown();
+      await(turn, giveUpAt);
+    }
+
+    /** Returns when a busy client has room for the acquisition, or when it has been cancelled. Throws if the room comes too late. */
+    void awaitFirstTry(Deadline giveUpAt) {
+      long left = giveUpAt.timeRemaining(MILLISECONDS);
+      synchronized (LockWaiters.this) {
+        if (atNode.size() < BUSY_CALLS && firstTries.size() < MAX_FIRST_TRIES) {
+          atNode.add(this); // before another thread looks
+          return;
+        } else if (left < MIN_QUEUED_WAIT_MILLIS) {
+          return;
+        }
+        firstTries.add(this);
+        startFirstTries();
+      }
+      await(firstTry, giveUpAt);
+      synchronized (LockWaiters.this) {
+        boolean isLate = giveUpAt.timeRemaining(MILLISECONDS) < Math.min(left / 3, MAX_LATE_MILLIS);
+        if (isLate && (firstTry.getCount() > 0 || firstTries.size() > BUSY_CALLS) && !Thread.currentThread().isInterrupted()) {
+          throw GossipException.withReason(Status.RESOURCE_EXHAUSTED, "DECISION_LIMIT", firstTries.size()
+              + " acquisitions of this client are waiting for the site, so this one was not sent; retry shortly, or acquire fewer locks at once");
+        }
+      }
+    }
+
+    /** Lets the next acquisition try its lock. Returns whether this one was making its first try. */
+    boolean endFirstTry() {
+      synchronized (LockWaiters.this) {
+        boolean wasTrying = firstTries.remove(this);
+        startFirstTries();
+        return wasTrying;
+      }
+    }
+
+    private static void await(CountDownLatch latch, Deadline giveUpAt) {
+      Context.CancellationListener onCancel = _ -> latch.countDown();
       Context.current().addListener(onCancel, Runnable::run);
       try {
-        turn.await(giveUpAt.timeRemaining(NANOSECONDS), NANOSECONDS);
+        latch.await(giveUpAt.timeRemaining(NANOSECONDS), NANOSECONDS);
       } catch (InterruptedException _) {
         Thread.currentThread().interrupt();
       } finally {
@@ -64,7 +115,9 @@ final class LockWaiters {
     /** Returns 0 if the next call may wait at the node, and otherwise the milliseconds between two tries. */
     long beginCall() {
       synchronized (LockWaiters.this) {
-        if (atNode.contains(this) || atNode.size() < MAX_WAITING_CALLS) {
+        if (firstTries.contains(this)) {
+          return 1000L / TRIES_PER_SECOND;
+        } else if (atNode.contains(this) || atNode.size() < MAX_WAITING_CALLS) {
           atNode.add(this);
           trying.remove(this);
           return 0;
@@ -77,6 +130,7 @@ final class LockWaiters {
     @Override
     public void close() {
       synchronized (LockWaiters.this) {
+        endFirstTry();
         atNode.remove(this);
         trying.remove(this);
         var line = lines.get(name);
