@@ -19,10 +19,10 @@ version, but holds neither that nor a successor. Such a touch is an *orphan*: it
 tombstone that outranks all touches of that version and nothing else. A version that has merely expired would look the
 same, so expired keys are kept while a member is away, for as long as they have room (cleanup/eviction.py).
 
-Any lease that loses to a delete or an expired value which is still there gets that tombstone too. Its writer may never
-see the winner: it can adopt the coverage of a peer that has purged the winner, and lacks the lease. No repair would
-notice, because fingerprints omit leases. Only a write that is made after the lease is certain to remove it there (I2 in
-model/tombstones.py).
+A touch that loses to a delete which is still there gets that tombstone too. The node that has touched may never see the
+delete: it can adopt the coverage of a peer that has purged it, and lacks the touch. Only a write that is made after the
+touch is certain to remove it there (I2 in model/tombstones.py). A put gets none: the tombstone would travel apart from
+the batch that has won, and so split the put's own batch.
 
 **Release 0.12.0** drops the root of a record that it stores or relays. That copy ranks at its own clock, and so above
 its successors. So conditional writes get no root while a member runs that release. A node that sees the last such
@@ -66,7 +66,7 @@ def add_flags(lineage: Lineage | None, clock: int, origin: Origin, flags: int) -
 
 
 def end_orphans(store: Store, now: float) -> list[Record]:
-    """Write a tombstone for each version that has lost here, and that other nodes may still show."""
+    """Write a tombstone for each version whose touch has arrived after its delete."""
     ends = []
     while store.orphans:
         key, orphan = store.orphans.popitem()

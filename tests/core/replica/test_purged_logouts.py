@@ -1,11 +1,10 @@
-"""Nodes touch or put one key while it is deleted, lose rumors, and purge every tombstone as soon as they may."""
+"""Nodes touch one key while it is deleted, lose rumors, and purge every tombstone as soon as they may."""
 
 import random
-from itertools import permutations
 
 import pytest
 
-from gossip_grpc.core.model.records import Kind, Origin
+from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica.lineages import end_orphans
 from tests.core.test_short_lived import start, sync
 from tests.support.samples import A, B, C
@@ -61,57 +60,6 @@ def test_a_touch_ends_although_its_node_learns_of_the_delete_only_from_a_peer_th
     for here, there in (toucher, peer), (peer, deleter), (toucher, deleter):
         sync(here, there, 0.0)
     assert toucher.registers.get("k") is None
-
-
-def lose_put_to_delete(ttl_of_winner=0):
-    """Return four engines: a writer and its neighbour, which have missed a delete, and two nodes that have it."""
-    writer, neighbour, deleter, purger = engines = [start(origin) for origin in (A, B, C, Origin("d", 1))]
-    writer.writes.put("k", "ann", 0.0, ttl=60_000)
-    sync(neighbour.store, writer.store, 0.0)
-    deleter.writes.put("k", "bob", 0.1, ttl=ttl_of_winner)
-    if not ttl_of_winner:
-        deleter.writes.delete("k", 0.1)
-    sync(purger.store, deleter.store, 0.1)
-    for engine in deleter, purger:
-        engine.store.expire(1.0)
-    assert purger.store.purge(1.0, 0.0)
-    return [engine.store for engine in engines]
-
-
-def read_after_syncs(stores, first_syncs):
-    for here, there in [*first_syncs, *permutations(stores, 2), *permutations(stores, 2)]:
-        sync(here, there, 1.0)
-        end_orphans(here, 1.0)
-    return [store.registers.get("k") for store in stores]
-
-
-@pytest.mark.parametrize("ttl_of_winner", [0, 100], ids=["deleted", "expired"])
-def test_nodes_agree_on_a_put_with_a_ttl_that_loses_to_a_write_which_only_some_have_purged(ttl_of_winner):
-    writer, _, deleter, purger = stores = lose_put_to_delete(ttl_of_winner)
-    assert read_after_syncs(stores, [(writer, purger), (purger, writer), (deleter, purger)]) == [None] * 4
-
-
-def test_nodes_agree_on_such_a_put_if_it_reaches_the_delete_as_a_superseded_record():
-    writer, neighbour, deleter, purger = stores = lose_put_to_delete()
-    assert read_after_syncs(stores, [(neighbour, purger), (writer, deleter), (deleter, writer)]) == [None] * 4
-
-
-def test_a_put_gets_a_tombstone_if_it_loses_to_a_retained_delete_beside_an_empty_slot():
-    writer, deleter = start(A), start(B)
-    put = writer.writes.put("k", "ann", 0.0, ttl=60_000)
-    deleter.writes.put("k", "bob", 0.0)
-    deleter.writes.delete("k", 0.0)
-    other = start(C).store
-    other.merge_superseded([deleter.store.get(Kind.REGISTER, "k")], 0.0)
-    other.merge([put], 0.0)
-    writer.store.merge(end_orphans(other, 0.0), 0.0)
-    assert writer.store.registers.get("k") is None
-
-
-def test_a_put_that_its_own_delete_has_overtaken_gets_no_tombstone():
-    writer, other = start(A), start(B)
-    other.store.merge([writer.writes.put("k", "ann", 0.0, ttl=60_000), writer.writes.delete("k", 0.0)][::-1], 0.0)
-    assert not end_orphans(other.store, 0.0)
 
 
 def test_a_put_that_arrives_after_its_expired_touch_does_not_end_a_later_touch():
