@@ -187,9 +187,9 @@ async def test_queued_acquisitions_outlast_an_outage_that_takes_most_of_their_wa
             raise LocalError("too few voters are reachable", reason=Reason.NO_MAJORITY)
 
     async with cluster(1, has_voters=True) as [node], AsyncClient(node.client_address) as client:
-        outage_end = time.monotonic() + 6.1
+        outage_end = time.monotonic() + 8.1
         monkeypatch.setattr(Admission, "wait_for_room", reject_during_outage)
-        await asyncio.gather(*[take_lock(client, f"order/{number}", wait=9) for number in range(10)])
+        await asyncio.gather(*[take_lock(client, f"order/{number}", wait=12) for number in range(10)])
 
 
 async def test_a_first_try_that_finds_its_lock_held_joins_the_queue_and_blocks_no_free_lock(monkeypatch):
