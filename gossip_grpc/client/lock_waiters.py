@@ -110,8 +110,8 @@ class Waiter:
         """Wake all who may have their turn, and not just the next, because other threads may have left as well."""
         for waiter in waiters:
             if waiter._is_asleep:  # noqa: SLF001  of the same class
-                waiter._is_asleep = False  # noqa: SLF001
-                waiter._wake()  # noqa: SLF001
+                waiter._is_asleep = False  # noqa: SLF001  likewise
+                waiter._wake()  # noqa: SLF001  likewise
 
     def begin_call(self) -> float:
         """Return 0 if the next call may wait at the node, and otherwise the seconds between two tries."""

@@ -23,7 +23,7 @@ def take_messages(engine):
 
 
 def offered_to_new_link(engine):
-    """Return the dots that a new neighbour is told of or sent."""
+    """Return the dots that are announced or sent to a new neighbour."""
     engine.broadcast.on_link_up("new")
     messages = [send.message for send in engine.broadcast.take_sends(LATER) if send.node_id == "new"]
     announced = {dot for one in messages if isinstance(one, Have) for dot in one.dots}

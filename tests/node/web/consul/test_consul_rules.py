@@ -264,7 +264,7 @@ async def test_scrape_targets_reach_prometheus_under_any_name_but_no_foreign_pag
     async with Node(config(http_listen="0.0.0.0:0", insecure="on")) as node:
         await node.wait_ready()
         await node.renew("web", 80, address="192.0.2.7")
-        address = node.http_address.replace("0.0.0.0", "127.0.0.1")  # noqa: S104
+        address = node.http_address.replace("0.0.0.0", "127.0.0.1")  # noqa: S104  binds nothing
 
         async def status_of(host: str, path: str = "/sd/prometheus", **headers: str) -> int:
             headers |= {"user_agent": "Prometheus/3.0", "x_prometheus_refresh_interval_seconds": "60"}  # as a page can
