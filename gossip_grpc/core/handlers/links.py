@@ -74,6 +74,7 @@ class LinkHandler:
             self.failure_detection.detector.on_link_closed(origin.node_id)
         self._recent_contacts.pop(origin.node_id, None)
         self.broadcast.on_link_down(origin.node_id)
+        self.scheduler.lease_check.forget_neighbour(origin.node_id)
         self.sites.on_link_down(origin.node_id)
 
     def on_dial_failure(self, peer: Peer, error: str, now: float, silence: UnreachableReason) -> None:
@@ -159,6 +160,7 @@ class LinkHandler:
             self.scheduler.record_agreement(peer, self.store.coverage)
             if self.lifecycle.stage.ready:
                 self.sync.record_sync(peer.node_id)
+                self.scheduler.compare_leases(peer.node_id, message.leases, now)
         elif self.lifecycle.stage is Stage.READY:
             if self._is_waiting_for_digest() and not self.loop_lag.was_recently_behind(now):
                 self.sync.backlog.record_mismatch(peer, now)

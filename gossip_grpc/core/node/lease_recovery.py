@@ -1,7 +1,7 @@
 """Restores this node's node-bound values after a peer has reaped the node and purged them.
 
-That happens in a partition longer than `reap_after` plus `tombstone_retention`. Anti-entropy would not repair the loss,
-because leases are not part of the fingerprint. So the writer writes the values again, in two cases:
+That happens in a partition longer than `reap_after` plus `tombstone_retention`. Only a repair of all records would
+bring them back (sync/lease_check.py), and only while some node has them. So their writer writes them again:
 
 - The writer still holds them. It asks the peers that may have reaped it for the highest sequence that they purged.
 - A full sync has dropped them here too, because a missing record looks like a purged deletion. A sender normally names

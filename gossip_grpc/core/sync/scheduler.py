@@ -14,8 +14,9 @@ repairs whatever the broadcast of new writes (broadcast.py) has missed. One roun
 5. **Push** (`_on_delta_merged`, `on_delta_pushed`). If the peer lacks writes, send it a delta, which it merges in the
    same way.
 
-The `pull` strategy omits step 5, and `push` omits step 4. If the version vectors are equal but the checksums differ, a
-replica is corrupt, and both sides exchange all records (a *repair*).
+The `pull` strategy omits step 5, and `push` omits step 4. If the version vectors are equal but the checksums differ,
+the replicas have diverged, and both sides exchange all records (a *repair*). Leases have a checksum of their own
+(lease_check.py).
 
 Between sites, only gateways transfer data (site_rules.py), in rounds that sites/site_sync.py starts.
 
@@ -37,10 +38,12 @@ responder's side is `Engine.on_pull` and `Engine.on_push_chunk`.
 
 import random
 from collections.abc import Callable
+from dataclasses import replace
 from functools import partial
 from itertools import filterfalse
 from typing import cast
 
+from gossip_grpc.core.crdt.lease_sums import LeaseChecksum
 from gossip_grpc.core.liveness.failure_detection import GONE_STATES, FailureDetection
 from gossip_grpc.core.liveness.local_health import TIMEOUT_MULTIPLIER
 from gossip_grpc.core.members.membership import Membership, Peer
@@ -71,6 +74,7 @@ from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.confirmations import Confirmations
 from gossip_grpc.core.sync.inbound import Inbound
+from gossip_grpc.core.sync.lease_check import LeaseCheck
 from gossip_grpc.core.sync.pacing import SLOW_RESPONSE_THRESHOLD, QuietPeriod, RoundBackoff, SeedRotation
 from gossip_grpc.core.sync.site_rules import SiteRules
 
@@ -120,6 +124,9 @@ TRANSFERS_LOST_EVENT = (
 
 DIVERGED_EVENT = "fingerprints differ at equal coverage; exchanging everything"
 """Log event: a repair starts."""
+
+LEASES_DIVERGED_EVENT = "values that expire differ at equal coverage; exchanging everything"
+"""Log event: a repair starts because of leases."""
 
 
 class RoundTimer:
@@ -173,6 +180,7 @@ class Scheduler:
         timer: decides when a round is due.
         active_rounds: the rounds in progress, by peer address. A one-way push has a key of its own.
         confirmations: the writes that the digests of peers have shown to exist elsewhere.
+        lease_check: the differences between this node's leases and those of its neighbours.
         last_success: the time and peer of the last successful round.
     """
 
@@ -197,6 +205,7 @@ class Scheduler:
         self.replicated_at = float("-inf")
         """When a peer was last seen to have all of this node's own writes."""
         self.confirmations = Confirmations(store, membership)
+        self.lease_check = LeaseCheck(store)
         self.last_success: tuple[float, str] | None = None
         self._store = store
         self._membership = membership
@@ -320,6 +329,11 @@ class Scheduler:
         if self._backoff.try_start(now, in_flight=0, peers=len(self._membership.directory.reachable_peers())):
             self.start_round(peer, now)
 
+    def compare_leases(self, name: str, theirs: LeaseChecksum | None, now: float) -> None:
+        """Start a repair with a neighbour whose heartbeats keep showing the local digest, but other leases."""
+        if self.lease_check.is_repair_due(name, theirs, now) and self._site_rules.may_repair_with(name):
+            self.start_round(self._membership.directory.peer(name), now, fetch=True, repairs_leases=True)
+
     def _try_start(self, now: float, *, is_retry: bool = False) -> bool:
         """Ask the pacing for a round. Calls that hang at dead members must not block those to live ones."""
         reachable = self._membership.directory.reachable_peers()
@@ -363,7 +377,7 @@ class Scheduler:
         """The hash of the store's digest. Most rounds exchange only this hash."""
         return hash_digest(self._store.coverage, self._store.fingerprint)
 
-    def start_round(self, peer: Peer, now: float, *, fetch: bool = False) -> Round | None:
+    def start_round(self, peer: Peer, now: float, *, fetch: bool = False, repairs_leases: bool = False) -> Round | None:
         """Start and return a round, unless one with this peer is in progress or this node is busy with a large sync.
 
         With `fetch`, and while the node is joining, the round both pulls and pushes regardless of the configured
@@ -372,7 +386,8 @@ class Scheduler:
         if peer.address in self.active_rounds or self._inbound.is_busy:
             return None
         both_ways = fetch or not self._lifecycle.stage.ready
-        current = self._open_round(peer, peer.address, Strategy.PUSH_PULL if both_ways else self._strategy, now)
+        strategy = Strategy.PUSH_PULL if both_ways else self._strategy
+        current = self._open_round(peer, peer.address, strategy, now, repairs_leases=repairs_leases)
         current.is_demanded = fetch
         return current
 
@@ -384,12 +399,17 @@ class Scheduler:
         self._open_round(peer, key, strategy, now).is_one_way = True
         return True
 
-    def _open_round(self, peer: Peer, key: str, strategy: Strategy, now: float) -> Round:
+    def _open_round(
+        self, peer: Peer, key: str, strategy: Strategy, now: float, *, repairs_leases: bool = False
+    ) -> Round:
         current = Round(peer, strategy.fetches, strategy.sends, self.digest().coverage, begun=now, key=key)
+        current.repairs_leases = repairs_leases
         self.active_rounds[key] = current
         self._rounds_started += 1
         self._stats.rounds += 1
-        self._outbox.add(Call(peer, self._build_digest_request(strategy), current, MAX_RESPONSE_TIMEOUT))
+        # A repair needs the peer's digest, although the hashes are equal.
+        request = PullRequest() if repairs_leases else self._build_digest_request(strategy)
+        self._outbox.add(Call(peer, request, current, MAX_RESPONSE_TIMEOUT))
         return current
 
     def _build_digest_request(self, strategy: Strategy) -> PullRequest | PushRequest:
@@ -422,7 +442,7 @@ class Scheduler:
         self._lifecycle.detect_rollback(theirs.coverage, now, compared=True)
         self._record_replication(sender.node_id, theirs.coverage)
         ours = self.digest()
-        difference = compare_digests(ours, theirs)
+        difference = _compare_in_round(current, ours, theirs)
         if not difference.we_lack:
             self._store.learn_context(theirs.context)
             self._report_synced(current, sender.node_id, now)
@@ -494,7 +514,7 @@ class Scheduler:
             may_pull, must_push = not self.is_pulling_locally(), difference.they_lack
         if may_pull and (difference.diverged or (difference.we_lack and current.fetches)):
             if difference.diverged:
-                self._report_divergence(name, self.digest(), theirs)
+                self._report_divergence(name, self.digest(), theirs, now)
             self._inbound.pulls[current] = theirs.coverage
             return Call(current.peer, PullRequest(digest=self.digest(), repair=difference.diverged), current)
         return self._build_push(current, theirs) if must_push and current.sends else None
@@ -519,10 +539,12 @@ class Scheduler:
         """Whether a round is fetching records from a member of this site."""
         return not all(one.crosses_sites for one in self._inbound.pulls)
 
-    def _report_divergence(self, node_id: str, ours: Digest, theirs: Digest) -> None:
+    def _report_divergence(self, node_id: str, ours: Digest, theirs: Digest, now: float) -> None:
+        if is_about_leases := ours.fingerprint == theirs.fingerprint:
+            self.lease_check.record_repair(now)
         self._stats.backstop_heals += 1
         self._outbox.notice(
-            DIVERGED_EVENT,
+            LEASES_DIVERGED_EVENT if is_about_leases else DIVERGED_EVENT,
             "warning",
             peer=node_id,
             ours=f"{ours.fingerprint:016x}",
@@ -570,7 +592,7 @@ class Scheduler:
         # A peer that has restarted since the digest exchange may be empty, and then this node has not synced.
         if current.theirs is not None and current.theirs.run == header.snapshot.run:
             self._report_synced(current, current.peer.node_id or current.peer.address, now)
-        difference = compare_digests(self.digest(), header.snapshot)
+        difference = _compare_in_round(current, self.digest(), header.snapshot)
         repair = header.repair and difference.diverged
         must_push = repair or (difference.they_lack and current.sends)
         self._continue_round(
@@ -660,3 +682,9 @@ class Scheduler:
     def clear_session_fetches(self) -> None:
         """Reset the rate limit of `fetch_for_session` once no session is waiting."""
         self._session_fetch_times.clear()
+
+
+def _compare_in_round(current: Round, ours: Digest, theirs: Digest) -> Comparison:
+    """Compare two digests. They do not show leases, so equal ones have diverged if the round is about leases."""
+    difference = compare_digests(ours, theirs)
+    return replace(difference, diverged=True) if current.repairs_leases and difference.is_converged else difference

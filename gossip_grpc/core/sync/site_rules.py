@@ -43,6 +43,13 @@ class SiteRules:
             if not current.is_one_way:
                 current.fetches, current.sends = name in sites.gateway_partners, False
 
+    def may_repair_with(self, name: str) -> bool:
+        """Whether this node may start a repair with a neighbour. Between sites, that is up to the dialling gateway."""
+        sites = self._membership.sites
+        if sites is None or not sites.is_remote(name):
+            return self._membership.directory.address(name) is not None
+        return name in sites.gateway_partners and self._membership.can_dial(name)
+
     def defer_detour(self, sender: str, receiver: str, held: Coverage, received: Coverage, now: float) -> bool:
         """Decide whether a transfer between two gateways waits, because all its writes are due on other bridges.
 

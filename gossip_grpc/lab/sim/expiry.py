@@ -71,3 +71,15 @@ def may_be_tombstoned(hosts: Iterable[SimulatedHost], record: Record, age: float
     if lease.lifetime and age + EXPIRY_TOLERANCE >= lease.lifetime / 1000:
         return True
     return lease.node_bound and any(not host.up or is_tombstoned(host, record) for host in hosts)
+
+
+def list_lasting_leases(host: SimulatedHost, unix_milliseconds: int) -> list[Record]:
+    """The leases in a node's slots that last until a time, unless they are bound to a generation that is no member."""
+    origins = {member.origin for member in host.store.members().values()}
+    return [
+        record
+        for record in host.store.records()
+        if (lease := record.lease) is not None
+        and not 0 < lease.expires_at < unix_milliseconds
+        and (record.origin in origins or not lease.node_bound)
+    ]

@@ -16,6 +16,7 @@ from gossip_grpc.core import broadcast as broadcast_module
 from gossip_grpc.core.broadcast import Broadcast
 from gossip_grpc.core.crdt import leases as leases_module
 from gossip_grpc.core.crdt.counter.pn_counter import DuplicateGroup, PNCounters
+from gossip_grpc.core.crdt.lease_sums import LeaseChecksum
 from gossip_grpc.core.crdt.leases import Leases
 from gossip_grpc.core.crdt.or_set import ORSets
 from gossip_grpc.core.engine import Engine
@@ -44,6 +45,7 @@ from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync import inbound as inbound_module
 from gossip_grpc.core.sync import scheduler as rounds_module
 from gossip_grpc.core.sync.inbound import Inbound, InboundDelta
+from gossip_grpc.core.sync.lease_check import LeaseCheck
 from gossip_grpc.core.writing.writes import Writes
 from gossip_grpc.lab.planting import Patch, apply_patches, patch_attribute
 from gossip_grpc.lab.sim import calls as calls_module
@@ -544,6 +546,15 @@ def fingerprints_not_compared() -> list[Patch]:
     return [(rounds_module, "compare_digests", compare), (Digest, "hash", digest_hash)]
 
 
+def leases_not_compared() -> list[Patch]:
+    """Equal digests count as agreement, whatever leases the nodes hold."""
+
+    def is_repair_due(self: LeaseCheck, name: str, theirs: LeaseChecksum | None, now: float) -> bool:
+        return False
+
+    return [(LeaseCheck, "is_repair_due", is_repair_due)]
+
+
 def fingerprint_keeps_the_dead() -> list[Patch]:
     """A value that a node overwrites or deletes stays in the fingerprint."""
     original = Store.write
@@ -849,6 +860,7 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         windows_never_freed,
         delete_cancels_the_unseen,
         fingerprints_not_compared,
+        leases_not_compared,
         fingerprint_keeps_the_dead,
         repair_overtaken,
         repair_of_everything,

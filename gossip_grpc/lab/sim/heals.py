@@ -6,18 +6,24 @@ The backstop (checksum repair) fixes states that should not exist. There are two
 - a write that the deleter had not seen arrives after the tombstone of its slot was purged, so one node treats it as new
   and the others as superseded; likewise a late increment, reset or fold of a deleted counter
 
+Leases may also differ because a node has purged the values of a member that it had reaped, or because a fast or
+wrong clock has made a timer end long before the expiry time.
+
 Any other cause is a bug.
 """
 
 from enum import StrEnum
 
+from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.messages import Notice
 from gossip_grpc.core.model.records import USER_KINDS, Deletion, Record, actors_of
 from gossip_grpc.core.replica.folding import is_fold_void
 from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.sync.scheduler import LEASES_DIVERGED_EVENT
 from gossip_grpc.lab.sim.checkers.counter_bounds import classify_deleted, has_late_write
 from gossip_grpc.lab.sim.checkers.records import Slot, format_record, is_purged, record_rank
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth
+from gossip_grpc.lab.sim.expiry import list_lasting_leases
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.world import World
 
@@ -33,6 +39,8 @@ def find_unexplained_repair(world: World, host: SimulatedHost, notice: Notice) -
     """A violation message if a repair has no known cause; otherwise None."""
     truth = GroundTruth(world, host.cluster)
     peer = world.hosts.get(str(notice.facts["peer"]))
+    if notice.event == LEASES_DIVERGED_EVENT:
+        return _find_unexplained_leases(world, truth, host, peer)
     if peer is not None and _is_unchanged(peer.store, host.store, notice):
         for slot, (here, there) in _differing_slots(host.store, peer.store).items():
             if find_cause(truth, slot) is None:
@@ -46,6 +54,25 @@ def find_unexplained_repair(world: World, host: SimulatedHost, notice: Notice) -
     if any(find_cause(truth, slot) is not None for slot in [*truth.slots, *truth.rotten]):
         return None
     return f"{host.name} and {notice.facts['peer']} differed at equal coverage, with nothing corrupt or purged"
+
+
+def _find_unexplained_leases(
+    world: World, truth: GroundTruth, host: SimulatedHost, peer: SimulatedHost | None
+) -> str | None:
+    """A violation message if a repair of leases has no known cause. The difference may have just ended."""
+    if peer is None or peer.store.coverage != host.store.coverage:
+        return None
+    since = int(host.wall_time(world.now) * 1000)
+    here, there = ({record.dot: record for record in list_lasting_leases(one, since)} for one in (host, peer))
+    differing = [here.get(dot) or there[dot] for dot in here.keys() ^ there.keys()]
+    for record in differing:
+        lease, slot = lease_of(record), (record.kind, record.slot)
+        # The history has only the writes of clients, so the age of a registry's record is unknown.
+        may_have_ended = lease.lifetime and (record not in truth.slots.get(slot, ()) or truth.is_deletion(record))
+        if may_have_ended or (lease.node_bound and record.origin.node_id in world.reaped) or find_cause(truth, slot):
+            return None
+    words = ", ".join(map(format_record, differing[:3]))
+    return f"only one of {host.name} and {peer.name} holds {words}, with nothing corrupt or purged" if words else None
 
 
 def find_cause(truth: GroundTruth, slot: Slot) -> HealCause | None:

@@ -18,7 +18,7 @@ from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.node.addressing import list_remembered_members
 from gossip_grpc.core.replica.compatibility import mark_abstains
 from gossip_grpc.core.replica.store import Store
-from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT
+from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT, LEASES_DIVERGED_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.lab.sim.calls import SimulatedCalls
@@ -349,7 +349,7 @@ class World:
             self.trace.add_event(self.now, "member", host.name, what=words)
 
     def _on_notice(self, host: SimulatedHost, notice: Notice) -> None:
-        if notice.event == DIVERGED_EVENT:
+        if notice.event in (DIVERGED_EVENT, LEASES_DIVERGED_EVENT):
             self.history.heals += 1
             for hook in self.after_heal:
                 hook(host, notice)
@@ -450,7 +450,14 @@ class World:
         if any(engine.store.fingerprint != fingerprint for engine in live):
             return False
         digest_hash = live[0].digest()[1]
-        return all(engine.digest()[1] == digest_hash for engine in live)
+        return all(engine.digest()[1] == digest_hash for engine in live) and self._have_equal_leases(hosts)
+
+    def _have_equal_leases(self, hosts: list[SimulatedHost]) -> bool:
+        """Whether the running nodes that have the same members hold the same leases, apart from those about to end."""
+        running = [host for host in hosts if host.engine is not None]
+        unix_time = max(host.wall_time(self.now) for host in running)
+        checksums = {host.store.leases.sums.summarize(unix_time) for host in running}
+        return len(checksums) == len({checksum.members for checksum in checksums})
 
     def _describe_divergence(self, hosts: list[SimulatedHost]) -> str:
         groups: dict[int, list[str]] = {}
@@ -458,7 +465,7 @@ class World:
             if host.engine is not None:
                 groups.setdefault(host.engine.digest()[1], []).append(host.name)
         if len(groups) < 2:
-            return ""
+            return "" if not groups or self._have_equal_leases(hosts) else "equal digests, but different leases"
         sizes = sorted(groups.values(), key=len, reverse=True)
         return " | ".join(
             " ".join(names[:8]) + (f" and {len(names) - 8} more" if len(names) > 8 else "") for names in sizes[:4]

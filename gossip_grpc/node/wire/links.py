@@ -7,6 +7,7 @@ by joining their bytes.
 from collections.abc import Callable, Collection, Iterable, Iterator
 from typing import Literal, NamedTuple
 
+from gossip_grpc.core.crdt.lease_sums import LeaseChecksum
 from gossip_grpc.core.liveness.backlog import MAX_SAMPLE_DOTS
 from gossip_grpc.core.messages import (
     MAX_ROUTE_LENGTH,
@@ -205,7 +206,8 @@ def decode_frame(frame: peer_pb2.LinkFrame) -> Frame | None:
         return Records(decode_records(chunk, "records", may_repeat_slots=True))
     if kind == "heartbeat":
         beat = frame.heartbeat
-        return Heartbeat(beat.incarnation, beat.beat, beat.digest_hash)
+        leases = LeaseChecksum(beat.lease_horizon, beat.lease_sum, beat.member_sum) if beat.lease_horizon else None
+        return Heartbeat(beat.incarnation, beat.beat, beat.digest_hash, leases)
     if kind == "hello":
         return Hello(frame.hello.sender)
     if kind == "bye":
@@ -308,9 +310,15 @@ def _build_frames(message: Message, chunk_bytes: int) -> Iterator[peer_pb2.LinkF
         for delta in encode_records(message.records, chunk_bytes):
             yield peer_pb2.LinkFrame(records=delta)
     elif isinstance(message, Heartbeat):
+        horizon, lease_sum, member_sum = message.leases or (0, 0, 0)
         yield peer_pb2.LinkFrame(
             heartbeat=peer_pb2.LinkHeartbeat(
-                incarnation=message.incarnation, beat=message.beat, digest_hash=message.digest_hash
+                incarnation=message.incarnation,
+                beat=message.beat,
+                digest_hash=message.digest_hash,
+                lease_horizon=horizon,
+                lease_sum=lease_sum,
+                member_sum=member_sum,
             )
         )
     elif isinstance(message, SiteMessage):

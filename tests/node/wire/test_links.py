@@ -4,6 +4,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossip_grpc.core.crdt.lease_sums import LeaseChecksum
 from gossip_grpc.core.messages import (
     Checkpoint,
     Graft,
@@ -26,8 +27,10 @@ from tests.support.samples import A, B, lease, receipt, register, reset, share
 
 NUMBERS = st.integers(0, 2**64 - 1)
 DOTS = st.lists(st.builds(Dot, st.sampled_from([A, B, Origin("c", 7)]), NUMBERS.filter(bool)))
+SUMS = st.integers(0, 2**32 - 1)
+CHECKSUMS = st.builds(LeaseChecksum, NUMBERS.filter(bool), SUMS, SUMS)
 MESSAGES = st.one_of(
-    st.builds(Heartbeat, NUMBERS, NUMBERS, NUMBERS),
+    st.builds(Heartbeat, NUMBERS, NUMBERS, NUMBERS, st.none() | CHECKSUMS),
     st.builds(Have, DOTS),
     st.builds(Graft, DOTS),
     st.builds(Prune, DOTS),

@@ -7,6 +7,7 @@ from typing import Any
 
 from gossip_grpc.core.cleanup.fold_planner import HEIR_PREFIX
 from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
+from gossip_grpc.core.crdt.lease_sums import PERIOD_MILLISECONDS, LeaseSums
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.model.archive import ARCHIVE_PREFIX
 from gossip_grpc.core.model.records import (
@@ -26,7 +27,8 @@ from gossip_grpc.lab.sim.checkers.counter_bounds import (
 )
 from gossip_grpc.lab.sim.checkers.records import Slot, format_record, is_purged, record_rank
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth, quiet_seconds
-from gossip_grpc.lab.sim.expiry import is_tombstoned
+from gossip_grpc.lab.sim.expiry import is_tombstoned, list_lasting_leases
+from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.world import PRELOAD_PREFIX, World
 from gossip_grpc.node.discovery import instances
 
@@ -142,6 +144,15 @@ def check_clocks(_world: World, truth: GroundTruth) -> Iterator[str]:
                     yield f"{host.name} covers {record.dot} of {record.clock}, and its clock is {host.store.clock.time}"
 
 
+def _is_lease_checksum_right(host: SimulatedHost) -> bool:
+    kept, counted = host.store.leases.sums.summarize(host.store.unix_time), LeaseSums()
+    for record in list_lasting_leases(host, kept.horizon * PERIOD_MILLISECONDS):
+        counted.count_lease(record, lease_of(record), 1)
+    for member in host.store.members().values():
+        counted.count_member(member.origin, 1)
+    return counted.summarize(host.store.unix_time) == kept
+
+
 def check_bookkeeping(_world: World, truth: GroundTruth) -> Iterator[str]:
     """The counts and indexes of a store match its records."""
     for host in truth.hosts:
@@ -151,6 +162,8 @@ def check_bookkeeping(_world: World, truth: GroundTruth) -> Iterator[str]:
         live = [record for record in held if not record.is_lease and record.dot not in dead]
         if store.fingerprint != sum(fingerprint(record) for record in live if record.dot not in excluded) % 2**64:
             yield f"{host.name}: the fingerprint is not that of its records"
+        if not _is_lease_checksum_right(host):
+            yield f"{host.name}: the checksum of its leases is not that of its records"
         over = [is_tombstoned(host, record) for record in held if record.is_lease]
         if store.live_count != len(live) + over.count(False):
             over_now = over.count(True)
