@@ -224,6 +224,13 @@ async def test_a_token_keeps_its_mark_of_a_missing_write_when_it_is_passed_on(cl
         await client.wait_for_copies()
 
 
+async def test_a_receipt_without_writes_ignores_the_mark_of_a_session_that_its_client_has_adopted(client):
+    client.adopt(Session(is_partial=True))
+    assert await client.with_receipt().wait_for_copies()
+    with pytest.raises(SessionLostError):
+        await client.wait_for_copies()
+
+
 async def test_a_receipt_that_may_have_forgotten_a_write_is_not_confirmed(client):
     view = client.with_receipt()
     for run in range(1, MAX_ENTRIES + 10):
