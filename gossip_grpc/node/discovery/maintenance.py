@@ -2,7 +2,7 @@
 
 An order is a record of its own, which is bound to no node and to no registration. Each node applies the orders when it
 reads instances, so they hold whatever happens to those. Only one with `ends_with_instance` is deleted without a call
-(`registrations.py`).
+(`stale_orders.py`).
 
 A node's order names the addresses of its machine, and so does not depend on where an instance is registered:
 
@@ -39,9 +39,6 @@ MAX_ORDERS = 2_000
 """Instances and nodes in maintenance."""
 
 MAX_REASON_LENGTH = 200
-
-REVIEW_INTERVAL = 10.0
-"""Seconds between two searches for orders that have outlived their instances."""
 
 _LOOPBACK = ""
 """Stands for all loopback addresses in the index of orders."""
@@ -142,13 +139,6 @@ def key_of(maintenance: Maintenance, node_id: str) -> str:
     if maintenance.node_id:
         return f"{MAINTENANCE_PREFIX}node/{maintenance.node_id}"
     return f"{MAINTENANCE_PREFIX}instance/{_name_of(maintenance)}/{node_id}"
-
-
-def list_ending_orders(store: Store, name: str = "") -> list[Order]:
-    """Return the orders with `ends_with_instance`: all, or those for one `SERVICE/ADDRESS/PORT/`."""
-    if not (keys := list(store.registers.keys.after(f"{MAINTENANCE_PREFIX}instance/{name}"))):
-        return []
-    return [one for one in map(read_orders(store).by_key.get, keys) if one and one.stored.ends_with_instance]
 
 
 def list_affected_keys(store: Store, key: str, prefix: str) -> list[str]:

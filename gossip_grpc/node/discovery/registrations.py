@@ -41,7 +41,7 @@ from gossip_grpc.core.replica.new_features import require_upgraded_members
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import fences, instances, labels, maintenance, merge
+from gossip_grpc.node.discovery import fences, instances, labels, maintenance, merge, stale_orders
 from gossip_grpc.node.discovery.check_urls import without_credentials
 from gossip_grpc.node.discovery.deadlines import Deadlines
 from gossip_grpc.node.discovery.downtime import bound_downtime
@@ -88,9 +88,6 @@ _WRITE_RETRY = "write retry"
 
 _HEARTBEAT, _GIVE_UP = "heartbeat", "give up"
 """Name the deadlines of the next heartbeat, and of an unhealthy registration with `deregister_after`."""
-
-_REVIEW = "review"
-"""Names the deadline of the next search for orders of maintenance that have outlived their instances."""
 
 _DEFINING_FIELDS = "is_permanent", "tags", "metadata", "weight", "zone", "hold", "stored_check"
 
@@ -170,8 +167,6 @@ class Registrations:
             key, holder = due
             if holder == _WRITE_RETRY:
                 self._write_with_retry(key, now)
-            elif holder == _REVIEW:
-                self._run_guarded(key, partial(self._review_orders, now))
             elif holder == _HEARTBEAT:
                 self._run_guarded(key, partial(self._miss_heartbeat, self.instances[key], now))
             else:
@@ -197,6 +192,8 @@ class Registrations:
         store = self._store
         key = instances.key_of(claim.instance, store.origin.node_id)
         self._check_claim(key, claim, holder)
+        if key not in self.instances:
+            self._end_orders(key, store.unix_milliseconds(now - stale_orders.REGISTRATION_TIMEOUT))
         held = self.instances.get(key) or self._add_instance(key, claim.instance)
         held.phase, held.restored_since, stamp = Phase.HELD, 0.0, self._read_clock(now)
         before = held.claims.copy(), held.called_at.copy(), held.stamps.copy()
@@ -443,36 +440,6 @@ class Registrations:
         put = partial(self._engine.writes.put, key, DEREGISTERED, ttl=DEREGISTERED_TTL, is_urgent=True)
         return self._driver.apply_write(put)
 
-    # Maintenance that ends with its instance
-
-    def _plan_review(self, now: float) -> None:
-        if self._deadlines.time_of(name := (MAINTENANCE_PREFIX, _REVIEW)) == math.inf:
-            self._deadlines.set(name, now + maintenance.REVIEW_INTERVAL)
-
-    def _review_orders(self, now: float) -> None:
-        """End the orders whose instances have ended elsewhere, or with a node. A new one may precede its instance."""
-        if orders := maintenance.list_ending_orders(self._store):
-            self._plan_review(now)
-        if self._engine.sync_state.has_majority:  # otherwise the nodes that seem gone may have the instances
-            latest = self._store.unix_milliseconds(now - maintenance.REVIEW_INTERVAL)
-            with suppress(ProtocolError):  # the next review tries again
-                self._end_orders(one for one in orders if one.stored.maintenance.start_time.ToMilliseconds() <= latest)
-
-    def _end_orders(self, orders: Iterable[maintenance.Order]) -> None:
-        """Delete those that have no instance. While its writer is a member, no other node could safely tell that."""
-        store, own = self._store, self._store.origin.node_id
-        for order in orders:
-            writer, sequence = cast("Record", store.registers.get(order.key)).dot
-            key = instances.key_of(order.stored.maintenance, own)
-            if writer.node_id == own:
-                is_unsure = not self._engine.sync_state.has_majority  # the nodes that seem down may be running
-                others = self._find_other_records(key)
-                is_needed = key in self.instances or any(one.is_attended or is_unsure for one in others)
-            else:  # an order can overtake the record of its member
-                is_needed = writer.node_id in store.members() or store.coverage.sequence(writer) < sequence
-            if not is_needed:
-                self._driver.apply_write(partial(self._engine.writes.delete, order.key, is_urgent=True))
-
     # Inputs from the node
 
     def on_health(self, held: LocalInstance, health: Health, now: float) -> None:
@@ -529,8 +496,6 @@ class Registrations:
             if record is not None and record.origin.node_id == store.origin.node_id and not _is_mark(record):
                 records[key] = record
         self._may_reuse_clocks = former is not None and former.has_crashed
-        if maintenance.list_ending_orders(store):
-            self._plan_review(now)
         for key, record in records.items():
             if isinstance(key, str) and key.startswith(instances.PREFIX) and key not in self.instances:
                 self._run_guarded(key, partial(self._restore_instance, record, former, now))
@@ -596,8 +561,6 @@ class Registrations:
         if key.startswith(MAINTENANCE_PREFIX):
             for affected in maintenance.list_affected_keys(self._store, key, instances.PREFIX):
                 self._store.registers.touch(affected)
-            self._plan_review(self._store.now)
-            self._driver.request_tick()
         elif self.instances and (held := self.instances.get(key_at_node(key, self._store.origin.node_id))) is not None:
             self._changed_elsewhere[held] = None
             self._driver.request_tick()
@@ -674,6 +637,10 @@ class Registrations:
         self._index_id(held)
         self._changed[held] = None
 
+    def _end_orders(self, key: str, started_by: float = math.inf) -> None:
+        for order in stale_orders.list_for_instance(self._store, key, started_by):
+            self._driver.apply_write(partial(self._engine.writes.delete, order.key, is_urgent=True))
+
     def _find_other_records(self, key: str) -> list[merge.NodeRecord]:
         """Return the records of an instance at all other nodes, including those that are down."""
         found = self._store.leases.find_instance_records(key)
@@ -714,8 +681,7 @@ class Registrations:
         if held is None:
             if stored is not None or key in store.leases.dropped:
                 self._driver.apply_write(partial(writes.delete, key, is_urgent=is_urgent))
-            name = key_at_node(key, "").removeprefix(instances.PREFIX)
-            self._end_orders(maintenance.list_ending_orders(store, name))
+            self._end_orders(key)
             return
         # A record of an earlier generation disappears with that generation, so it must be rewritten.
         if (value := self._encode_record(held)) != stored or record is None or record.origin != store.origin:

@@ -2459,7 +2459,7 @@ type DiscoveryServiceStartMaintenanceRequest struct {
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// As in Register.
 	Session *Session `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
-	// Only for an instance: also end once no running node has it registered, or this node is forgotten. It does not
+	// Only for an instance: also end with its last registration, but not because its node is lost. It does not
 	// shorten a maintenance that was started without it.
 	EndsWithInstance bool `protobuf:"varint,7,opt,name=ends_with_instance,json=endsWithInstance,proto3" json:"ends_with_instance,omitempty"`
 	unknownFields    protoimpl.UnknownFields

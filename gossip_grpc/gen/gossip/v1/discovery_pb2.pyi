@@ -1435,7 +1435,7 @@ class DiscoveryServiceStartMaintenanceRequest(_message.Message):
     reason: _builtins.str
     """Why, in 1 to 200 printable characters."""
     ends_with_instance: _builtins.bool
-    """Only for an instance: also end once no running node has it registered, or this node is forgotten. It does not
+    """Only for an instance: also end with its last registration, but not because its node is lost. It does not
     shorten a maintenance that was started without it.
     """
     @_builtins.property

@@ -6,7 +6,7 @@ from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LimitError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Maintenance, StoredMaintenance
-from gossip_grpc.node.discovery import instances, maintenance
+from gossip_grpc.node.discovery import instances, maintenance, stale_orders
 from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.maintenance import MAX_ORDERS, Order
 from gossip_grpc.node.discovery.networks import host_of, is_same_machine, site_of
@@ -35,9 +35,8 @@ def start_maintenance(
         stored.CopyFrom(earlier[0].stored)
         stored.maintenance.reason = asked.reason
         stored.ends_with_instance &= ends_with_instance
-    elif len(maintenance.read_orders(store).by_key) >= MAX_ORDERS:
-        raise LimitError(f"{MAX_ORDERS:,} instances and nodes are in maintenance; end some, or name whole nodes")
     else:
+        _make_room(engine, now)
         node_id = asked.node_id or _locate(store, asked).node_id
         stored = StoredMaintenance(maintenance=asked, node_id=node_id, ends_with_instance=ends_with_instance)
         stored.site, stored.host = site_of(store, node_id), host_of(store, node_id)
@@ -49,6 +48,13 @@ def start_maintenance(
     key = maintenance.key_of(stored.maintenance, stored.node_id)
     record = engine.writes.put(key, stored.SerializeToString(), now, ttl=MAX_TTL)  # the core follows only leases
     return stored.maintenance, _count_covered(store, stored, key, present), record
+
+
+def _make_room(engine: Engine, now: float) -> None:
+    if len(maintenance.read_orders(engine.store).by_key) >= MAX_ORDERS:
+        if (stale := stale_orders.find_oldest(engine.store)) is None:
+            raise LimitError(f"{MAX_ORDERS:,} instances and nodes are in maintenance; end some, or name whole nodes")
+        engine.writes.delete(stale.key, now)
 
 
 def _count_covered(store: Store, stored: StoredMaintenance, key: str, present: list[Instance]) -> int:

@@ -20,16 +20,15 @@ DEFAULT_REASON = "requested through Consul's API, without a reason"
 
 def query_services(request: ConsulRequest) -> Query:
     async def read() -> Result:
-        return build_list_result(request, await _describe_own(request))
+        services = map(documents.describe_service, await _list_own(request))
+        return build_list_result(request, {service["ID"]: service for service in services})
 
     return Query(read)
 
 
 def query_service(request: ConsulRequest) -> Query:
     async def read() -> Result:
-        found = await _find_by_id(request)
-        units = documents.find_weight_units([found, *await _list_all(request, found.service)])
-        return build_list_result(request, documents.describe_service(found, units))
+        return build_list_result(request, documents.describe_service(await _find_by_id(request)))
 
     return Query(read)
 
@@ -40,13 +39,6 @@ def query_checks(request: ConsulRequest) -> Query:
         return build_list_result(request, {check["CheckID"]: check for check in checks})
 
     return Query(read)
-
-
-async def _describe_own(request: ConsulRequest) -> documents.Document:
-    listed = await _list_all(request)
-    own = _select_own(request, listed)
-    units = documents.find_weight_units([*listed, *own])
-    return {documents.id_of(one): documents.describe_service(one, units) for one in own}
 
 
 async def register(request: ConsulRequest) -> Result:

@@ -26,6 +26,7 @@ MIN_DEREGISTER_AFTER = 60
 _MAX_SECONDS = 10**9
 """Fits a protobuf Duration. The native call has the real limits."""
 
+_WEIGHT_UNITS = {str(unit): unit for unit in range(1, DEFAULT_WEIGHT + 1) if DEFAULT_WEIGHT % unit == 0}
 _SERVICE_FIELDS = ("ID", "Name", "Address", "Port", "Tags", "Meta", "Weights", "Check", "Checks")
 _CHECK_KINDS = ("TTL", "HTTP", "TCP", "GRPC")
 _HEARTBEAT_FIELDS = ("CheckID", "Name", "Notes", "Status", "DeregisterCriticalServiceAfter", *_CHECK_KINDS)
@@ -105,6 +106,8 @@ def parse_definition(body: bytes) -> Definition:
         raise LocalError("Tags and Meta must contain only strings")
     if reserved := documents.RESERVED_METADATA & metadata.keys():
         raise LocalError(f"the name {min(reserved)} in Meta is reserved; use another one", field="Meta")
+    if (unit := _WEIGHT_UNITS.get(metadata.pop(documents.WEIGHT_UNIT, str(DEFAULT_WEIGHT)))) is None:
+        raise LocalError(f"{documents.WEIGHT_UNIT} in Meta must divide {DEFAULT_WEIGHT}; omit it", field="Meta")
     registration = Registration(
         id=service.read("ID", str) or service.read("Name", str),
         service=service.read("Name", str),
@@ -115,8 +118,8 @@ def parse_definition(body: bytes) -> Definition:
     )
     if "Weights" in service:
         weights = Fields(service.read("Weights", dict), ("Passing", "Warning"), "Weights.")
-        registration.weight = DEFAULT_WEIGHT * weights.read_count("Passing", MAX_WEIGHT // DEFAULT_WEIGHT)
-        if (warning := weights.read_count("Warning", MAX_WEIGHT // DEFAULT_WEIGHT)) != 1:
+        registration.weight = unit * weights.read_count("Passing", MAX_WEIGHT // unit)
+        if (warning := unit * weights.read_count("Warning", MAX_WEIGHT // unit) // DEFAULT_WEIGHT) != 1:
             registration.metadata[documents.WARNING_WEIGHT] = str(warning)
     checks = [one for one in (service.read("Check", dict), *service.read("Checks", list)) if not _is_empty(one)]
     if len(checks) > 1:

@@ -19,6 +19,9 @@ WARNING_WEIGHT = "consul-warning-weight"
 RESERVED_METADATA = frozenset({CHECK_ID, CHECK_NAME, CHECK_NOTES, WARNING_WEIGHT})
 """The metadata that keeps the fields which an instance lacks. Consul reserves the prefix, so no client uses it."""
 
+WEIGHT_UNIT = "consul-weight-unit"
+"""Is in the `Meta` of a service whose `Weights` are scaled, so that a client can register them again."""
+
 CHECK_ID_PREFIX = "service:"
 
 
@@ -53,8 +56,11 @@ def find_weight_units(listed: Iterable[Instance]) -> dict[str, int]:
     return {service: find_weight_unit(one.weight for one in group) for service, group in by_service}
 
 
-def describe_service(instance: Instance, units: Mapping[str, int]) -> Document:
-    unit = units[instance.service]
+def describe_service(instance: Instance, units: Mapping[str, int] | None = None) -> Document:
+    """Describe an instance, with weights that compare with those of its service if there are `units`."""
+    unit = find_weight_unit([instance.weight]) if units is None else units[instance.service]
+    metadata = {name: value for name, value in sorted(instance.metadata.items()) if name not in RESERVED_METADATA}
+    metadata.pop(WEIGHT_UNIT, None)
     warning = instance.metadata.get(WARNING_WEIGHT, "")
     is_number = warning.isascii() and warning.isdecimal() and len(warning) <= 5  # a native client may write anything
     return {
@@ -63,7 +69,7 @@ def describe_service(instance: Instance, units: Mapping[str, int]) -> Document:
         "Address": instance.address,
         "Port": instance.port,
         "Tags": list(instance.tags),
-        "Meta": {name: value for name, value in sorted(instance.metadata.items()) if name not in RESERVED_METADATA},
+        "Meta": metadata if unit == DEFAULT_WEIGHT else metadata | {WEIGHT_UNIT: str(unit)},
         "Weights": {
             "Passing": instance.weight // unit,
             "Warning": (int(warning) if is_number else 1) * DEFAULT_WEIGHT // unit,

@@ -7,11 +7,12 @@ import pytest
 
 from gossip_grpc import Node, ResourceExhaustedError
 from gossip_grpc.errors import LocalError
-from gossip_grpc.node.discovery import maintenance
+from gossip_grpc.node.discovery import maintenance, stale_orders
+from gossip_grpc.node.server.servicers import maintenance as maintenance_calls
 from gossip_grpc.node.web.consul import definitions
 from gossip_grpc.node.web.consul.definitions import parse_definition
 from gossip_grpc.node.web.consul.requests import ConsulRequest
-from tests.node.copies.test_copies import cut_off
+from tests.node.copies.test_copies import cut_off, heal
 from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
 from tests.support.nodes import agree, cluster, config, until
 
@@ -61,6 +62,18 @@ async def test_the_weights_of_both_apis_keep_their_ratios(node: Node) -> None:
     await node.renew("web", 4, address="127.0.0.1", weight=5)
     assert (await list_weights(), await list_weights("tag=v1")) == ([60, 20, 20, 1], [20])
     assert [one.weight async for one in node.instances()] == [100, 300, 100, 5]
+
+
+@pytest.mark.parametrize("source", ["agent/services", "catalog/node/a"])
+async def test_a_service_that_is_read_and_registered_again_keeps_its_weights(node: Node, source: str) -> None:
+    await register(node, port=1, ID="usual", Weights={"Passing": 90, "Warning": 2})
+    await node.renew("web", 2, address="127.0.0.1", weight=5)
+    before = (await get(node, source)).document
+    for service in before.get("Services", before).values():
+        await register(node, service["Service"], **{name: service[name] for name in ("ID", "Port", "Meta", "Weights")})
+    assert [one.weight async for one in node.instances()] == [9_000, 5]
+    assert (await get(node, source)).document == before
+    assert (await get(node, "agent/service/usual")).document["Weights"] == {"Passing": 90, "Warning": 2}
 
 
 async def test_a_heartbeat_finds_its_own_check_id_without_a_listing(
@@ -192,8 +205,7 @@ async def test_a_native_maintenance_outlasts_a_deregistration(node: Node) -> Non
         assert await list_reasons(node) == ["disk"]
 
 
-async def test_maintenance_lasts_until_the_last_node_loses_the_instance(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "REVIEW_INTERVAL", 0.2)
+async def test_maintenance_lasts_until_the_last_node_loses_the_instance() -> None:
     async with cluster(2) as nodes:
         for node in nodes:
             await register(node, Address="192.0.2.7")
@@ -205,20 +217,26 @@ async def test_maintenance_lasts_until_the_last_node_loses_the_instance(monkeypa
         await wait_for_no_maintenance(nodes[1])
 
 
-async def test_a_minority_keeps_the_maintenance_of_an_instance_that_the_other_side_has() -> None:
-    async with cluster(2) as (one, other):
+@pytest.mark.parametrize("size", [2, 3], ids=["minority", "majority"])
+async def test_a_deregistration_keeps_the_maintenance_of_an_instance_beyond_a_partition(size: int) -> None:
+    async with cluster(size) as (one, other, *rest):
         for node in (one, other):
             await register(node, Address="192.0.2.7")
         await put(one, "agent/service/maintenance/web?enable=true&reason=disk")
-        await agree(one, other)
-        await cut_off(one, other)
+        await agree(one, other, *rest)
+        await cut_off(other, one, *rest)
         await until(lambda: "n1" in one.engine.store.leases.down)
         await put(one, "agent/service/deregister/web")
+        heal(one, other, *rest)
+        await wait_for_health(one, {"web": "critical"})
         assert await list_reasons(one) == ["disk"]
 
 
-async def test_maintenance_survives_a_restart_but_not_its_node(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance, "REVIEW_INTERVAL", 0.2)
+@pytest.mark.parametrize("is_forgotten", [False, True])
+async def test_an_instance_returns_in_maintenance_with_its_node(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_forgotten: bool
+) -> None:
+    monkeypatch.setattr(stale_orders, "REGISTRATION_TIMEOUT", 0)
     async with cluster(2) as (one, other):
         settings = config("c", one, data_dir=str(tmp_path))
         async with Node(settings) as node:
@@ -226,14 +244,44 @@ async def test_maintenance_survives_a_restart_but_not_its_node(tmp_path: Path, m
             await register(node)
             await put(node, "agent/service/maintenance/web?enable=true&reason=disk")
             await agree(one, other, node)
-        await get(one, "kv/a?stale&index=1&wait=1s")  # outlasts some reviews
+        await wait_for_health(one, {})
+        if is_forgotten:
+            await one.forget("c")
         async with Node(settings) as node:
             await node.wait_ready()
-            await get(node, "kv/a?stale&index=1&wait=1s")
-            assert await list_reasons(node) == ["disk"]
+            await register(node)
+            await agree(one, other, node)
+            assert await list_reasons(one) == ["disk"]
+            await wait_for_health(one, {"web": "critical"})
+
+
+async def test_a_new_instance_inherits_no_maintenance_from_a_forgotten_one(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(stale_orders, "REGISTRATION_TIMEOUT", 0)
+    async with cluster(3, failover_grace=0) as (one, other, lost):
+        await register(lost, Address="192.0.2.7")
+        await put(lost, "agent/service/maintenance/web?enable=true")
+        await agree(one, other, lost)
+        await lost.stop()
         await wait_for_health(one, {})
-        await one.forget("c")
-        await wait_for_no_maintenance(other)
+        await one.forget("n2")
+        await register(one, Address="192.0.2.7")
+        assert len(await one.resolve("web")) == 1
+
+
+async def test_the_maintenance_of_a_forgotten_instance_makes_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(maintenance_calls, "MAX_ORDERS", 2)
+    async with cluster(3) as (one, other, lost):
+        for port, node in enumerate((one, lost), 1):
+            await register(node, port=port, Address="192.0.2.7")
+            await put(node, f"agent/service/maintenance/web?enable=true&reason={node.config.node_id}")
+        await agree(one, other, lost)
+        await lost.stop()
+        await until(lambda: "n2" in one.engine.store.leases.down)
+        with pytest.raises(ResourceExhaustedError):
+            await one.start_maintenance("web", 3, address="192.0.2.7", reason="disk")
+        await one.forget("n2")
+        await one.start_maintenance("web", 3, address="192.0.2.7", reason="disk")
+        assert await list_reasons(one) == ["n0", "disk"]
 
 
 @pytest.mark.parametrize(
