@@ -122,6 +122,7 @@ class Registrations:
         by_local_id: those that have a `local_id`. Read-only.
         by_check_id: those of them that have a `check_id`. Read-only.
         is_closed: whether the node is shutting down.
+        replaceable: the keys of the instances that end if another permanent one takes their ID, and do not reject it.
     """
 
     def __init__(self, engine: Engine, driver: RegistryDriver, failover_grace: float = 0.0) -> None:
@@ -129,6 +130,7 @@ class Registrations:
         self.by_local_id: dict[str, LocalInstance] = {}
         self.by_check_id: dict[str, LocalInstance] = {}
         self.is_closed = False
+        self.replaceable: list[str] = []
         self._are_clients_local = not failover_grace
         self._engine = engine
         self._store = store = engine.store
@@ -191,10 +193,9 @@ class Registrations:
             raise NotReadyError("the node is stopping; register at another one", reason=Reason.STOPPING)
         store = self._store
         key = instances.key_of(claim.instance, store.origin.node_id)
-        self._check_claim(key, claim, holder)
-        if key not in self.instances:
-            self._end_orders(key, store.unix_milliseconds(now - stale_orders.REGISTRATION_TIMEOUT))
-        held = self.instances.get(key) or self._add_instance(key, claim.instance)
+        replaced = self._find_replaced(key, claim)
+        self._check_claim(key, claim, holder, replaced)
+        held = self.instances.get(key) or self._add_instance(key, claim.instance, now)
         held.phase, held.restored_since, stamp = Phase.HELD, 0.0, self._read_clock(now)
         before = held.claims.copy(), held.called_at.copy(), held.stamps.copy()
         held.called_at |= dict.fromkeys(claim.holder_ids, stamp)
@@ -213,11 +214,10 @@ class Registrations:
             self._write_instance(key, is_urgent=bool(before[0]), needs_room=True)
         except Exception:
             held.claims, held.called_at, held.stamps = before
-            if held.claims:
-                self._merge_claims(held)
-            else:
-                self._end_instance(held)
+            self._revert_claim(held, replaced)
             raise
+        if replaced is not None:
+            self.deregister(replaced.key, store.origin.node_id, now)
         if RECONNECT_CLAIM not in held.claims:
             self._deadlines.cancel((key, RECONNECT_CLAIM))
         if holder == TTL_CLAIM:
@@ -229,7 +229,21 @@ class Registrations:
         self._time_health(held, now)
         return held
 
-    def _check_claim(self, key: str, claim: InstanceClaim, holder: object) -> None:
+    def _revert_claim(self, held: LocalInstance, replaced: LocalInstance | None) -> None:
+        if held.claims:
+            self._merge_claims(held)
+        else:
+            self._end_instance(held)
+        if replaced is not None:
+            self._index_id(replaced)
+
+    def _find_replaced(self, key: str, claim: InstanceClaim) -> LocalInstance | None:
+        owner = self.by_local_id.get(claim.local_id)
+        if owner is None or owner.key == key or owner.key not in self.replaceable:
+            return None
+        return None if any(one.file for one in (claim, *owner.claims.values())) else owner
+
+    def _check_claim(self, key: str, claim: InstanceClaim, holder: object, replaced: LocalInstance | None) -> None:
         """Raise LocalError unless a claim fits the node's other claims, and all members can list it."""
         held = self.instances.get(key)
         claims = {} if held is None else held.claims
@@ -238,7 +252,7 @@ class Registrations:
             labels.check_tags(united.tags, "the union of the tags of the instance's registrations")
         if claim.local_id:
             owner = self.by_local_id.get(claim.local_id, held)
-            if owner is not None and owner is not held and not (claim.file and holder in owner.claims):
+            if owner is not None and owner not in (held, replaced) and not (claim.file and holder in owner.claims):
                 raise LocalError(
                     f"another instance at this node has the ID {claim.local_id!r}; deregister it, or use another ID",
                     field="registration.id",
@@ -327,9 +341,10 @@ class Registrations:
             return []
         return [one.record.origin.node_id for one in others if one.is_attended and not one.is_draining]
 
-    def _add_instance(self, key: str, instance: discovery_pb2.Instance) -> LocalInstance:
+    def _add_instance(self, key: str, instance: discovery_pb2.Instance, now: float) -> LocalInstance:
         if len(self.instances) >= MAX_INSTANCES:
             raise LimitError(f"{MAX_INSTANCES:,} instances are registered at this node; register at another one")
+        self._end_orders(key, self._store.unix_milliseconds(now - stale_orders.REGISTRATION_TIMEOUT))
         # An instance that moves here keeps its health, so that it stays in lookups until its first check.
         elsewhere = instances.find_by_name(self._store, instances.name_of(key), has_maintenance=False)
         health = HEALTHY if elsewhere is not None and elsewhere.health == instances.HEALTHY else AWAITING_CHECK

@@ -3,6 +3,7 @@
 import asyncio
 import math
 from collections.abc import Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Any, cast
 
@@ -106,6 +107,15 @@ class Registry:
     def register(self, claim: InstanceClaim, holder: object = TTL_CLAIM, ttl: float = 0.0) -> LocalInstance:
         """Add or replace a holder's claim on an instance."""
         return self._step(partial(self._state.register, claim, holder, ttl=ttl))
+
+    @contextmanager
+    def replacing(self, instance: discovery_pb2.Instance) -> Iterator[None]:
+        """Let a permanent registration take the ID of a local instance, which then ends in the same step."""
+        self._state.replaceable.append(key := instances.key_of(instance, self._driver.engine.store.origin.node_id))
+        try:
+            yield
+        finally:
+            self._state.replaceable.remove(key)
 
     def on_heartbeat(self, instance: discovery_pb2.Instance, problem: str) -> LocalInstance | None:
         """Apply an instance's own report of its health."""

@@ -30,17 +30,18 @@ def list_for_instance(store: Store, key: str, started_by: float) -> list[Order]:
         if (order := read_orders(store).by_key.get(name)) is not None
         and _read_start_time(order) <= started_by
         and is_at_place(store, order.stored.maintenance.address, order.stored, store.origin.node_id)
-        and _is_stale(store, order)
+        and is_stale(store, order)
     ]
 
 
 def find_oldest(store: Store) -> Order | None:
     """Return the stale order that started first."""
     ordered = sorted(read_orders(store).by_key.values(), key=_read_start_time)
-    return next((order for order in ordered if _is_stale(store, order)), None)
+    return next((order for order in ordered if is_stale(store, order)), None)
 
 
-def _is_stale(store: Store, order: Order) -> bool:
+def is_stale(store: Store, order: Order) -> bool:
+    """Whether an order ends with an instance of which no member has a record."""
     writer, sequence = cast("Record", store.registers.get(order.key)).dot
     may_have_overtaken_instance = writer != store.origin and store.coverage.sequence(writer) < sequence
     if not order.stored.ends_with_instance or may_have_overtaken_instance:

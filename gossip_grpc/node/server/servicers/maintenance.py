@@ -35,6 +35,8 @@ def start_maintenance(
         stored.CopyFrom(earlier[0].stored)
         stored.maintenance.reason = asked.reason
         stored.ends_with_instance &= ends_with_instance
+        if stale_orders.is_stale(store, earlier[0]):  # it now awaits a new instance
+            stored.maintenance.start_time.FromMilliseconds(store.unix_milliseconds(now))
     else:
         _make_room(engine, now)
         node_id = asked.node_id or _locate(store, asked).node_id

@@ -6,7 +6,7 @@ from typing import Any
 
 from gossip_grpc.errors import LocalError, NotFoundError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance, Registration
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import DiscoveryServiceRegisterRequest, Instance, Registration
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.labels import CHECK_ID, check_labels
 from gossip_grpc.node.web.consul import documents
@@ -46,22 +46,22 @@ async def register(request: ConsulRequest) -> Result:
     check_id = registration.metadata.get(CHECK_ID) or documents.CHECK_ID_PREFIX + registration.id
     if (owner := await _find_by_check(request, check_id)) is not None and owner.id != registration.id:
         raise LocalError(f"another instance at this node has the check ID {check_id[:80]!r}; use another ID")
-    asked = discovery_pb2.DiscoveryServiceRegisterRequest(registration=registration, is_permanent=True)
+    asked = DiscoveryServiceRegisterRequest(registration=registration, is_permanent=True)
     try:
         response = await request.call("DiscoveryService/Register", asked)
     except LocalError as error:
         # Conflicts are checked last, so an invalid definition never removes the instance that it was to replace.
         check_labels(Instance(id=registration.id), "registration.")
-        if error.field != "registration.id" or not await _make_room(request, registration):
+        if error.field != "registration.id" or (former := await _find_replaced(request, registration)) is None:
             raise
-        response = await request.call("DiscoveryService/Register", asked)
+        response = await _replace(request, former, asked)
     if starts_passing and response.instance.cause_code == instances.UNVERIFIED:
         await _send_heartbeat(request, response.instance, "")
     return Result()
 
 
-async def _make_room(request: ConsulRequest, registration: Registration) -> bool:
-    """Remove the instance that a registration replaces, and return whether there was one.
+async def _find_replaced(request: ConsulRequest, registration: Registration) -> Instance | None:
+    """Return the instance that a registration replaces.
 
     That is the one with its ID, or else a failed one in its place: many applications choose a new ID at each start,
     and could otherwise never register again after a crash.
@@ -71,12 +71,17 @@ async def _make_room(request: ConsulRequest, registration: Registration) -> bool
         former = rivals.pop()
     if rivals:
         raise LocalError(f"this service, address and port already have the ID {rivals[0].id!r}; deregister that first")
-    if former is None:
-        return False
+    return former
+
+
+async def _replace(request: ConsulRequest, former: Instance, asked: DiscoveryServiceRegisterRequest) -> Any:
+    request.authorize("DiscoveryService/DeregisterScoped", _build_removal(former))
     if former.maintenance.service:  # in Consul it stays with the ID
-        await _start_maintenance(request, registration, former.maintenance.reason)
-    await _remove(request, former)
-    return True
+        await _start_maintenance(request, asked.registration, former.maintenance.reason)
+    if former.id != asked.registration.id:
+        await _remove(request, former)
+    with request.registry.replacing(former):
+        return await request.call("DiscoveryService/Register", asked)
 
 
 async def deregister(request: ConsulRequest) -> Result:
@@ -124,9 +129,12 @@ async def _send_heartbeat(request: ConsulRequest, instance: Instance, problem: s
 
 
 async def _remove(request: ConsulRequest, instance: Instance) -> None:
+    await request.call("DiscoveryService/DeregisterScoped", _build_removal(instance))
+
+
+def _build_removal(instance: Instance) -> discovery_pb2.DiscoveryServiceDeregisterScopedRequest:
     scope = discovery_pb2.DEREGISTER_SCOPE_NODE
-    asked = discovery_pb2.DiscoveryServiceDeregisterScopedRequest(**_identify(instance), scope=scope)
-    await request.call("DiscoveryService/DeregisterScoped", asked)
+    return discovery_pb2.DiscoveryServiceDeregisterScopedRequest(**_identify(instance), scope=scope)
 
 
 async def _start_maintenance(request: ConsulRequest, instance: Instance | Registration, reason: str) -> None:

@@ -7,7 +7,8 @@ import pytest
 
 from gossip_grpc import Node, ResourceExhaustedError
 from gossip_grpc.errors import LocalError
-from gossip_grpc.node.discovery import maintenance, stale_orders
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Maintenance
+from gossip_grpc.node.discovery import instances, maintenance, stale_orders
 from gossip_grpc.node.server.servicers import maintenance as maintenance_calls
 from gossip_grpc.node.web.consul import definitions
 from gossip_grpc.node.web.consul.definitions import parse_definition
@@ -125,7 +126,9 @@ async def test_a_full_node_publishes_changes_of_health_but_no_larger_definition(
             await put(node, f"agent/check/{verdict}")
             assert len(await node.resolve("web")) == count
         larger = {"Name": "web", "Address": "127.0.0.1", "Port": 80, "Check": check, "Tags": ["x" * 200]}
-        assert (await send(node, "PUT", "agent/service/register", larger)).status == 429
+        for port in (80, 81):
+            assert (await send(node, "PUT", "agent/service/register", larger | {"Port": port})).status == 429
+            assert (await get(node, "agent/service/web")).document["Port"] == 80
 
 
 async def test_the_node_probes_an_instance_and_gives_up_on_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
@@ -153,9 +156,22 @@ async def test_an_id_moves_to_another_port_unless_the_new_definition_is_invalid(
     }
 
 
+async def test_an_id_is_listed_throughout_its_move(tmp_path: Path) -> None:
+    async with Node(config(data_dir=str(tmp_path))) as node:
+        await node.wait_ready()
+        await register(node, port=1)
+        moving, counts = asyncio.create_task(register(node, port=2)), set()
+        while not moving.done():
+            counts.add(len(list(instances.iter_instances(node.engine.store))))
+            await asyncio.sleep(0)
+        assert (counts, [one.port for one in await node.resolve("web")]) == ({1}, [2])
+
+
 async def test_maintenance_follows_an_id_to_another_port(node: Node) -> None:
     await register(node, port=1)
     await put(node, "agent/service/maintenance/web?enable=true&reason=disk")
+    left = Maintenance(service="web", address="127.0.0.1", port=2, reason="a move that failed a minute ago")
+    maintenance_calls.start_maintenance(node.engine, left, node.driver.now() - 60, ends_with_instance=True)
     await register(node, port=2)
     [entry] = (await get(node, "health/service/web")).document
     assert (entry["Service"]["Port"], entry["Checks"][0]["Status"], entry["Checks"][0]["Notes"]) == (
