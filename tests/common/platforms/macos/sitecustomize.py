@@ -57,6 +57,10 @@ def is_package(frame) -> bool:
 
 
 class MacModule(ModuleType):
+    def __new__(cls, *arguments):
+        # importlib creates each module with `type(sys)`, and lazy imports fail in one that overrides attribute access.
+        return ModuleType(*arguments)
+
     def __getattribute__(self, name):
         if (self, name) in CHANGED and get_frame(1).f_globals.get("__name__", "").startswith("gossip_grpc"):
             if (self, name) not in DIFFERENT:
