@@ -47,7 +47,9 @@ export function convertError(error: ServiceError, address: string, isWrite: bool
 /** Whether a call has provably not run. grpc-js resends a call that a stopping node has refused, but cannot connect. */
 function isUnstarted({ code, details }: ServiceError): boolean {
   if (code === status.CANCELLED) return details === "CANCELLED"; // from the queue of a grpcio server (grpc/grpc#41785)
-  return code === status.UNAVAILABLE && /^(No connection established|Stream refused by server)/.test(details);
+  // A refusal has other words if it arrives while the request is still being written.
+  const unsent = /^(No connection established|Stream refused by server|Write error: .* NGHTTP2_REFUSED_STREAM$)/;
+  return code === status.UNAVAILABLE && unsent.test(details);
 }
 
 /** Rewrites the messages that would not lead to the cause. */

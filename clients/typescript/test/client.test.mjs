@@ -423,6 +423,8 @@ test("a write that has provably not started had no effect", () => {
     [status.CANCELLED, "Cancelled on client", true],
     [status.UNAVAILABLE, "No connection established. Last error: Error: connect ECONNREFUSED", false],
     [status.UNAVAILABLE, "Connection dropped", true],
+    [status.UNAVAILABLE, "Write error: Stream closed with error code NGHTTP2_REFUSED_STREAM", false],
+    [status.UNAVAILABLE, "Write error: Stream closed with error code NGHTTP2_INTERNAL_ERROR", true],
   ])
     assert.equal(convertError({ code, details }, address, true).mayHaveTakenEffect, isUncertain, details);
 });
