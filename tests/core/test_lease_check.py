@@ -1,5 +1,7 @@
 """Nodes with equal version vectors find and repair a difference between their leases, and repair nothing else."""
 
+from collections import Counter
+
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
@@ -7,6 +9,7 @@ from hypothesis import strategies as st
 from gossip_grpc.core.crdt.lease_sums import PERIOD_MILLISECONDS, LeaseSums
 from gossip_grpc.core.model.records import Kind, Lease, Record
 from gossip_grpc.core.sync.lease_check import CONFIRMATION_DELAY, MAX_REPAIR_PAUSE, LeaseCheck
+from gossip_grpc.core.sync.scheduler import LEASES_DIVERGED_EVENT
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from tests.core.sites.worlds import GOOD, OFFICE, SiteWorld
@@ -73,6 +76,46 @@ def test_leases_that_end_at_each_node_on_its_own_cause_no_repair():
     world = simulate(workload, 160, "retention=10s reap=20s")
     assert not holders(world, "bound")
     assert world.history.heals == 0
+
+
+def add_lasting_difference(host):
+    """Put a lease into a node's checksum that no store holds, so that no repair ends the difference."""
+    lease = Lease("v", node_bound=True)
+    host.store.leases.sums.count_lease(Record(Kind.REGISTER, "k", A, 1, 1, lease), lease, 1)
+
+
+def list_repairs(world):
+    return [(name, notice.facts["peer"]) for _, name, notice in world.notices if notice.event == LEASES_DIVERGED_EVENT]
+
+
+def test_a_node_pauses_between_the_repairs_that_it_starts():
+    world = simulate("", 10)
+    add_lasting_difference(world.hosts["n1"])
+    world.run_until(110)
+    assert 1 < max(Counter(name for name, _ in list_repairs(world)).values()) <= 5
+
+
+def test_only_the_dialling_gateway_repairs_across_a_bridge():
+    world = SiteWorld(4, OFFICE + f"path b > a {GOOD}")
+    world.advance(15)
+    for name in ("n1", "n2"):
+        add_lasting_difference(world.hosts[name])
+    world.advance(75)
+    [(name, peer)] = set(list_repairs(world))
+    assert name in ("n3", "n4")
+    assert peer in world.engine(name).membership.sites.gateway_partners
+
+
+def test_a_difference_is_forgotten_with_the_link_of_its_neighbour():
+    world = simulate("at 14s crash n1", 10)
+    add_lasting_difference(world.hosts["n1"])
+    later = world.now + HOUR / 1000
+    checksum = world.hosts["n1"].store.leases.sums.summarize(world.hosts["n1"].wall_time(later + 60))
+    world.run_until(30)
+    for host in world.live_hosts():
+        now = host.monotonic_time(later)
+        assert host.store.leases.sums.find_difference(checksum, host.wall_time(later))
+        assert not host.engine.scheduler.lease_check.is_repair_due("n1", checksum, now)
 
 
 def make_check():
