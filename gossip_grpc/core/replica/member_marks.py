@@ -3,7 +3,13 @@
 from collections.abc import Container
 
 from gossip_grpc.core.model.records import Record
-from gossip_grpc.core.replica.compatibility import drops_lineages, read_data_limit
+from gossip_grpc.core.replica.compatibility import (
+    CURRENT_LEVEL,
+    drops_lineages,
+    has_retired,
+    read_data_limit,
+    read_level,
+)
 
 
 class MemberMarks:
@@ -16,6 +22,7 @@ class MemberMarks:
 
     def __init__(self) -> None:
         self.outdated: set[str] = set()
+        self.levels: dict[str, int] = {}
         self.has_seen_outdated = False
         self._by_limit: dict[int, set[str]] = {}
 
@@ -23,6 +30,9 @@ class MemberMarks:
         """Follow a change of a member's record."""
         if old is not None:
             self.outdated.discard(old.slot)
+            self.levels.pop(old.slot, None)
+        if new is not None and (level := read_level(new.content)) < CURRENT_LEVEL and not has_retired(new.content):
+            self.levels[new.slot] = level
         if new is not None and drops_lineages(new.content):
             self.outdated.add(new.slot)
             self.has_seen_outdated = True
