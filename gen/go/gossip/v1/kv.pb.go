@@ -125,7 +125,11 @@ type Entry struct {
 	// In a List with `separator`: whether `key` is a folder. A folder has no other fields.
 	IsFolder bool `protobuf:"varint,7,opt,name=is_folder,json=isFolder,proto3" json:"is_folder,omitempty"`
 	// The number that was written with the value, as in Consul. It has no meaning for the node. Touch keeps it.
-	Flags         uint64 `protobuf:"varint,8,opt,name=flags,proto3" json:"flags,omitempty"`
+	Flags uint64 `protobuf:"varint,8,opt,name=flags,proto3" json:"flags,omitempty"`
+	// In a linearizable read: the name of the lock whose hold owns the key, which is a session of Consul's API.
+	Owner string `protobuf:"bytes,9,opt,name=owner,proto3" json:"owner,omitempty"`
+	// With `owner`: the token of the hold that it has of the lock with the key's name.
+	OwnerToken    uint64 `protobuf:"varint,10,opt,name=owner_token,json=ownerToken,proto3" json:"owner_token,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -212,6 +216,20 @@ func (x *Entry) GetIsFolder() bool {
 func (x *Entry) GetFlags() uint64 {
 	if x != nil {
 		return x.Flags
+	}
+	return 0
+}
+
+func (x *Entry) GetOwner() string {
+	if x != nil {
+		return x.Owner
+	}
+	return ""
+}
+
+func (x *Entry) GetOwnerToken() uint64 {
+	if x != nil {
+		return x.OwnerToken
 	}
 	return 0
 }
@@ -2375,7 +2393,7 @@ var File_gossip_v1_kv_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\x88\x02\n" +
+	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xbf\x02\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12 \n" +
@@ -2386,7 +2404,11 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
 	"node_bound\x18\x06 \x01(\bR\tnodeBound\x12\x1b\n" +
 	"\tis_folder\x18\a \x01(\bR\bisFolder\x12\x14\n" +
-	"\x05flags\x18\b \x01(\x04R\x05flags\"\xff\x02\n" +
+	"\x05flags\x18\b \x01(\x04R\x05flags\x12\x14\n" +
+	"\x05owner\x18\t \x01(\tR\x05owner\x12\x1f\n" +
+	"\vowner_token\x18\n" +
+	" \x01(\x04R\n" +
+	"ownerToken\"\xff\x02\n" +
 	"\fEntryColumns\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x17\n" +
 	"\ais_data\x18\x02 \x03(\bR\x06isData\x12\x14\n" +
