@@ -132,6 +132,8 @@ class _Group:
             ):
                 call.start_stream()
                 await call.run(self._follow(reservation), is_stream=True)
+        except asyncio.CancelledError:
+            return  # a cancelled task keeps its traceback, whose frames refer to this group, and so to the task
         except Exception as error:  # noqa: BLE001  each waiter raises it
             self.has_ended = True
             for waiter in self.waiters:
