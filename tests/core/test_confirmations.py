@@ -13,7 +13,6 @@ from gossip_grpc.core.sync.confirmations import Confirmations
 from tests.support.samples import accusation, member, register
 
 SHOP, TILL, OFFICE, SPARE = (Origin(name, 1) for name in ("shop", "till", "office", "spare"))
-WAN = "1+wan+p6"
 EPOCH = 1_800_000_000.0
 
 
@@ -30,13 +29,15 @@ class Site:
         self.membership = Membership(self.store, "shop:1")
         self.confirmations = Confirmations(self.store, self.membership)
         self.order = DecidingOrder(self.store, self.membership)
-        self.merge(member(TILL, zone="branch", version=WAN), member(OFFICE, zone="office", version=WAN))
+        self.merge(
+            member(TILL, zone="branch", has_wan_profile=True), member(OFFICE, zone="office", has_wan_profile=True)
+        )
         self.announce()
-        self.merge(with_clock(member(SPARE, zone="branch", version=WAN), 10))
+        self.merge(with_clock(member(SPARE, zone="branch", has_wan_profile=True), 10))
 
     def announce(self):
         incarnation = self.membership.next_incarnation()
-        self.store.write(Kind.MEMBER, "shop", Member(incarnation, "shop:1", zone="branch", version=WAN), 0.0)
+        self.store.write(Kind.MEMBER, "shop", Member(incarnation, "shop:1", zone="branch", has_wan_profile=True), 0.0)
         self.membership.refresh(0.0)
 
     def merge(self, *records):
@@ -78,7 +79,7 @@ def test_a_digest_confirms_only_what_it_covers_and_an_older_one_takes_nothing_ba
 
 def test_neither_the_node_itself_nor_a_member_that_has_left_confirms_anything(site):
     site.put("a")
-    site.merge(member(TILL, 2, incarnation=2, zone="branch", version=WAN, left=True))
+    site.merge(member(TILL, 2, incarnation=2, zone="branch", has_wan_profile=True, left=True))
     for name in ("shop", "till"):
         site.confirmations.record_coverage(name, site.store.coverage)
     assert site.counts() == (1, 1)
@@ -131,7 +132,7 @@ def test_the_confirmed_origins_are_bounded(site):
 
 def test_the_member_with_the_oldest_record_decides_until_it_writes_a_new_one(site):
     assert site.order.select_member() == "till"  # although the record of the office is as old, and sorts first
-    site.merge(with_clock(member(TILL, 2, incarnation=2, zone="branch", version=WAN), 20))
+    site.merge(with_clock(member(TILL, 2, incarnation=2, zone="branch", has_wan_profile=True), 20))
     assert site.order.select_member() == "shop"
     site.announce()
     assert site.order.select_member() == "spare"
@@ -142,7 +143,9 @@ def test_a_member_that_is_dead_or_has_left_does_not_decide_but_a_suspect_does(si
     assert site.order.select_member() == "till"
     site.merge(accusation(TILL, OFFICE))
     assert site.order.select_member() == "shop"
-    site.store.write(Kind.MEMBER, "shop", Member(5, "shop:1", zone="branch", version=WAN, left=True), 0.0, clock=3)
+    site.store.write(
+        Kind.MEMBER, "shop", Member(5, "shop:1", zone="branch", has_wan_profile=True, left=True), 0.0, clock=3
+    )
     site.membership.refresh(0.0)
     assert site.order.select_member() == "spare"
 

@@ -1364,7 +1364,7 @@ def test_several_elements_are_written_all_or_none_at_the_limit() -> None:
 
 
 def test_the_member_record_has_the_configured_content() -> None:
-    told = Member(77, "a:1", "a:2", "zone", {"k": "v"}, "1.2.3+abstains")
+    told = Member(77, "a:1", "a:2", "zone", {"k": "v"}, "1.2.3", abstains=True)
     engine = Engine(A, told, EngineSettings(), random.Random(1), 0.0)
     assert member_of(engine.store.members()["a"]) == told._replace(incarnation=1, first_incarnation=1)
 
@@ -1524,7 +1524,7 @@ def restored(written: int = 2, *, memory: bool = False, wall_offset: float = 0.0
     """Node a, restored from a disk with its member record and some writes. It knows b."""
     store = Store(A)
     store.merge([member(B)], 0.0)
-    own = Member(1, "a:1", tags={"role": "db"}, version="+abstains", first_incarnation=1)
+    own = Member(1, "a:1", tags={"role": "db"}, abstains=True, first_incarnation=1)
     store.write(Kind.MEMBER, "a", own, 0.0)
     for number in range(1, written):
         store.write(Kind.REGISTER, f"k{number}", "v", 0.0)

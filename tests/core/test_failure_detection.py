@@ -764,11 +764,11 @@ def test_heartbeats_rotate_among_monitors_and_stop_on_leave() -> None:
 def test_an_accused_node_refutes_once_and_ignores_impossible_incarnations() -> None:
     engine = engine_of(B, C)
     engine.on_push(B, "b:1", [accusation(A, B, incarnation=2**64 - 1)], None, 1.0)
-    assert engine.membership.own_member() == Member(1, "a:1", version="+abstains", first_incarnation=1)
+    assert engine.membership.own_member() == Member(1, "a:1", abstains=True, first_incarnation=1)
     engine.on_push(B, "b:1", [accusation(A, B, 3)], None, 1.0)
-    assert engine.membership.own_member() == Member(2, "a:1", version="+abstains", first_incarnation=1)
+    assert engine.membership.own_member() == Member(2, "a:1", abstains=True, first_incarnation=1)
     engine.on_push(C, "c:1", [accusation(A, C)], None, 1.0)
-    assert engine.membership.own_member() == Member(2, "a:1", version="+abstains", first_incarnation=1)
+    assert engine.membership.own_member() == Member(2, "a:1", abstains=True, first_incarnation=1)
 
 
 @pytest.mark.parametrize(("silent", "left"), [([B], ["b"]), ([B, C], [])])
@@ -779,14 +779,14 @@ def test_an_accused_node_withdraws_its_accusations_of_a_majority(silent: list[Or
         engine.store.write(said.kind, said.slot, said.content, 0.2)
     engine.lifecycle.update_derived_state(0.2)
     engine.on_push(D, "d:1", [accusation(A, D, 9)], None, 1.0)
-    assert engine.membership.own_member() == Member(2, "a:1", version="+abstains", first_incarnation=1)
+    assert engine.membership.own_member() == Member(2, "a:1", abstains=True, first_incarnation=1)
     assert engine.membership.accused_by("a") == left
 
 
 def test_a_live_node_refutes_a_request_to_forget_it() -> None:
     engine = engine_of(B)
     engine.on_push(B, "b:1", [accusation(A, B, incarnation=9, forget=True)], None, 1.0)
-    assert engine.membership.own_member() == Member(10, "a:1", version="+abstains", first_incarnation=1)
+    assert engine.membership.own_member() == Member(10, "a:1", abstains=True, first_incarnation=1)
 
 
 def test_a_leaving_node_refutes_no_accusation() -> None:
@@ -794,7 +794,7 @@ def test_a_leaving_node_refutes_no_accusation() -> None:
     engine.leave(1.0)
     engine.on_push(B, "b:1", [accusation(A, B, incarnation=2)], None, 1.0)
     assert engine.membership.own_member() == Member(
-        2, "a:1", version="+abstains", left=True, left_at=1.0, first_incarnation=1
+        2, "a:1", abstains=True, left=True, left_at=1.0, first_incarnation=1
     )
 
 

@@ -7,24 +7,25 @@ import pytest
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.model.lamport import MAX_SESSION_ADVANCE, SESSION_SKEW_ALLOWANCE, TICKS_PER_SECOND, LamportClock
 from gossip_grpc.core.model.records import Kind, Member, Origin, Record
-from gossip_grpc.core.replica.compatibility import announced_version, release_of
 from gossip_grpc.errors import LocalError
 from gossip_grpc.lab.sim.host import START_UNIX_TIME
 from tests.core.test_sync_state import Cluster
 
-HYBRID, OLD = announced_version("0.8.0", hybrid_clock=True), announced_version("0.8.0")
+HYBRID, OLD = True, False
 NOW = int(START_UNIX_TIME * TICKS_PER_SECOND)
 YEAR = 365 * 86_400
 
 
-def start_engine(version: str = HYBRID) -> Engine:
-    engine = Engine(Origin("a", 1), Member(0, "a:1", version=version), EngineSettings(), random.Random(1), 0.0)
+def start_engine(is_hybrid: bool = HYBRID) -> Engine:
+    engine = Engine(
+        Origin("a", 1), Member(0, "a:1", has_hybrid_clock=is_hybrid), EngineSettings(), random.Random(1), 0.0
+    )
     engine.store.wall_offset = START_UNIX_TIME
     return engine
 
 
-def announce(engine: Engine, incarnation: int, version: str, *, left: bool = False) -> None:
-    member = Member(incarnation, "b:1", version=version, left=left)
+def announce(engine: Engine, incarnation: int, is_hybrid: bool, *, left: bool = False) -> None:
+    member = Member(incarnation, "b:1", has_hybrid_clock=is_hybrid, left=left)
     record = Record(Kind.MEMBER, "b", Origin("b", 1), incarnation, incarnation, member)
     engine.on_push(record.origin, "b:1", [record], None, 0.0)
 
@@ -78,11 +79,6 @@ def test_an_older_member_counts_until_it_is_forgotten_with_a_majority() -> None:
     assert not engine.write_order.is_by_time
     engine.write_order.update_members([], missing=[])
     assert engine.write_order.is_by_time
-
-
-def test_the_announcement_does_not_hide_the_release() -> None:
-    member = Member(1, "a:1", version=HYBRID)
-    assert release_of(member) == "0.8.0"
 
 
 def test_a_wrong_wall_clock_is_not_used_until_it_agrees_again_or_is_set() -> None:

@@ -141,10 +141,9 @@ async def test_each_library_writes_flags_and_lists_through_the_voters(node, conn
         assert await program.call("flag", f"{program}/key", 7) == ["7"], program
         await program.call("append", f"{program}/key", "word")
         assert (await node.kv.get(f"{program}/key")).flags == 7, program
-        assert await program.call("audit", f"{program}/") == [f"{program}/key"], program
-    monkeypatch.setattr(node.engine.store.marks, "outdated", {"old"})  # which only a linearizable listing minds
+    monkeypatch.delattr("gossip_grpc.node.server.servicers.keys.read_entry_page")  # so a local listing would fail
     for program in programs:
-        assert (await program.attempt("audit", "any/")).words[0] == "INCOMPATIBLE_PROTOCOL", program
+        assert await program.call("audit", f"{program}/") == [f"{program}/key"], program
 
 
 async def test_each_library_rejects_the_bad_calls(node, connect):

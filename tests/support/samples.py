@@ -114,6 +114,14 @@ few_members = st.builds(
     st.booleans(),
     st.sampled_from([0.0, 1.5]),
     first_incarnation=st.integers(0, 2),
+    level=st.integers(13, 15),
+    max_data_bytes=st.sampled_from([0, 2**40]),
+    list_checksum=st.sampled_from(["", "0123abcd"]),
+    earlier_generations=st.sampled_from([(), (1, 11)]),
+    unknown_fields=st.sampled_from([b"", b"\xa0\x06\x01"]),
+    **dict.fromkeys(
+        ("is_non_voter", "has_wan_profile", "has_hybrid_clock", "abstains", "is_final", "will_restart"), st.booleans()
+    ),
 )
 
 

@@ -26,7 +26,6 @@ from gossip_grpc.core.copies.waits import (
     list_all_writes,
 )
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.replica.compatibility import mark_retired
 from gossip_grpc.errors import LocalError, NotReadyError, Reason
 
 FINAL_ROUND_TIMEOUT = 10.0
@@ -74,7 +73,7 @@ class Retirement:
             self.start_round(now, is_final=True)
             return self._wait.advance(now)
         if self.is_final:
-            self._engine.lifecycle.member = mark_retired(self._engine.lifecycle.member)._replace(is_retired=True)
+            self._engine.lifecycle.member = self._engine.lifecycle.member._replace(is_final=True, is_retired=True)
             return copies
         if self._engine.writes.is_retiring:
             raise NotReadyError("another call is already handing over this node's data", reason=Reason.STOPPING)

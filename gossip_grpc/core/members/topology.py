@@ -6,7 +6,6 @@ from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.sites import SiteMap, SiteRings, build_site_map
 from gossip_grpc.core.members.status import NEVER
 from gossip_grpc.core.model.records import Kind, Member, Origin, Record
-from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store
 
 
@@ -35,11 +34,11 @@ class Topology:
         """Rebuild the map after the records or accusations of some members have changed. Returns whether it has."""
         records = self._store.members()
         for name in changed:
-            if name in records and has_wan_profile(member_of(records[name])):
+            if name in records and member_of(records[name]).has_wan_profile:
                 self._wan_members.add(name)
             else:
                 self._wan_members.discard(name)
-        if not (self._wan_members or self.sites is not None or has_wan_profile(self.local_member)):
+        if not (self._wan_members or self.sites is not None or self.local_member.has_wan_profile):
             return False
         own = records.get(self._name)
         if own is not None and own.origin == self._store.origin:

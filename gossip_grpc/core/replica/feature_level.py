@@ -4,8 +4,7 @@ Each member announces the level of its release, and the cluster's level is the l
 stopped counts, because it may return. The level is derived and never stored, so it falls again after a rollback.
 """
 
-from gossip_grpc.core.model.records import Member
-from gossip_grpc.core.replica.compatibility import CURRENT_LEVEL, read_level
+from gossip_grpc.core.model.records import CURRENT_LEVEL, Member
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
 
@@ -14,7 +13,7 @@ __all__ = ["CURRENT_LEVEL", "cluster_level", "level_of", "require_current_level"
 
 def level_of(member: Member) -> int:
     """Return the level that a member announces."""
-    return read_level(member)
+    return member.level
 
 
 def cluster_level(store: Store) -> int:

@@ -23,23 +23,14 @@ A touch that loses to a delete which is still there gets that tombstone too. The
 delete: it can adopt the coverage of a peer that has purged it, and lacks the touch. Only a write that is made after the
 touch is certain to remove it there (I2 in model/tombstones.py). A put gets none: the tombstone would travel apart from
 the batch that has won, and so split the put's own batch.
-
-**Release 0.12.0** drops the root of a record that it stores or relays. That copy ranks at its own clock, and so above
-its successors. So conditional writes get no root while a member runs that release. A node that sees the last such
-member go writes `ROOTS_SINCE_KEY`, and no later root is older than that write. A touch that loses its root still loses
-to every later put and delete, because of its clock.
 """
 
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
-from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import FINAL_RENEWAL, Kind, Lineage, Origin, Record
 from gossip_grpc.core.replica.store import Store
 
 MAX_ROOT_AGE = 3_600 * TICKS_PER_SECOND
 """A conditional write yields to the unseen plain writes that are up to this many ticks older than itself."""
-
-ROOTS_SINCE_KEY = f"{RESERVED_PREFIX}roots/since"
-"""Its clock is a time since which no member has run release 0.12.0."""
 
 
 def derive_touch(parent: Record, expires_at: int) -> Lineage:
@@ -51,13 +42,12 @@ def derive_touch(parent: Record, expires_at: int) -> Lineage:
 def derive_conditional(store: Store, key: str, clock: int, now: float) -> Lineage | None:
     """Return the lineage of a conditional write that names a key's current version; None if the write is fresh."""
     parent = store.registers.read(key, now)
-    if parent is None or store.marks.has_seen_outdated:
+    if parent is None:
         return None
     if (lease := parent.lease) is not None and lease.node_bound:
         return None  # its node writes it again after a restart, with a timestamp above its root
     root_clock, root_origin, *_ = parent.lineage or Lineage(parent.clock, parent.origin)
-    since = store.get(Kind.REGISTER, ROOTS_SINCE_KEY)
-    return Lineage(max(root_clock, clock - MAX_ROOT_AGE, 0 if since is None else since.clock + 1), root_origin)
+    return Lineage(max(root_clock, clock - MAX_ROOT_AGE), root_origin)
 
 
 def add_flags(lineage: Lineage | None, clock: int, origin: Origin, flags: int) -> Lineage | None:
@@ -73,11 +63,3 @@ def end_orphans(store: Store, now: float) -> list[Record]:
         lineage = derive_touch(orphan, FINAL_RENEWAL)
         ends.append(store.write(Kind.REGISTER, key, None, now, clock=orphan.clock, lineage=lineage))
     return ends
-
-
-def mark_upgrade(store: Store, now: float) -> list[Record]:
-    """Write `ROOTS_SINCE_KEY` if the last member of release 0.12.0 has just been upgraded or removed."""
-    if not store.marks.has_seen_outdated or store.marks.outdated:
-        return []
-    store.marks.has_seen_outdated = False
-    return [store.write(Kind.REGISTER, ROOTS_SINCE_KEY, "", now)]

@@ -16,7 +16,6 @@ from gossip_grpc.core.messages import CommitRequest, DecisionProgress, HostProbe
 from gossip_grpc.core.model.promise import Promise
 from gossip_grpc.core.model.records import Dot, Kind, Origin, Record
 from gossip_grpc.core.node.addressing import list_remembered_members
-from gossip_grpc.core.replica.compatibility import mark_abstains
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import DIVERGED_EVENT, LEASES_DIVERGED_EVENT
 from gossip_grpc.core.writing.writes import PutEntry
@@ -191,7 +190,7 @@ class World:
         """Stores as after a restart from disk: each has all members, and the first node's preloaded writes."""
         stores = [Store(host.new_origin(0.0)) for host in hosts]
         for host, store in zip(hosts, stores, strict=True):
-            member = mark_abstains(host.member_record(), is_set=not spec.declared)  # as the node will announce it
+            member = host.member_record()._replace(abstains=not spec.declared)  # as the node will announce it
             store.write(Kind.MEMBER, host.name, member._replace(incarnation=1, first_incarnation=1), 0.0)
         records = [record for store in stores for record in store.records()]
         if spec.preload:

@@ -15,7 +15,6 @@ from collections.abc import Callable
 
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import Peer
-from gossip_grpc.core.replica.compatibility import is_non_voter
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.node.calls.caller import Caller
@@ -166,7 +165,7 @@ class DiskMonitor:
             return False
         other = member_of(info.record)
         may_share_clients = bool(other.client_address) if own.client_address else self.serves_http
-        return is_non_voter(other) == is_non_voter(own) and may_share_clients
+        return other.is_non_voter == own.is_non_voter and may_share_clients
 
     async def _accepts_writes(self, name: str) -> bool:
         membership = self._driver.engine.view.membership

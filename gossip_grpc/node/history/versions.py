@@ -6,7 +6,6 @@ from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.limits import UINT64_MAX
 from gossip_grpc.core.model.records import FINAL_RENEWAL, Lease, Record, value_of
-from gossip_grpc.core.replica.compatibility import list_earlier_generations
 from gossip_grpc.gen.gossip.v1 import history_pb2
 from gossip_grpc.gen.gossip.v1.history_pb2 import Version, VersionState
 from gossip_grpc.gen.gossip.v1.peer_history_pb2 import PeerHistoryServiceReadResponse
@@ -106,5 +105,5 @@ def is_conditional_write(record: Record, engine: Engine) -> bool:
     writer = engine.store.members().get(name)
     if writer is None or engine.view.membership.is_remote(name):
         return False
-    generations = [*list_earlier_generations(member_of(writer)), writer.origin.generation]
+    generations = [*member_of(writer).earlier_generations, writer.origin.generation]
     return generation > generations[0] and generation not in generations

@@ -24,6 +24,7 @@ from gossip_grpc.core.model.records import (
     make_record,
     split_actor,
 )
+from gossip_grpc.core.model.version_marks import read_marks, write_marks
 from gossip_grpc.node.storage.lineages import decode_lineage, has_lineage_column
 from gossip_grpc.node.storage.origin_table import OriginTable
 from gossip_grpc.node.storage.schema import COLUMNS, IN_SLOT, SUPERSEDED_DELETION, SUPERSEDED_WRITE, Row, pack, unpack
@@ -45,6 +46,9 @@ class ClockOffsets(NamedTuple):
     wall: float = 0.0
     running: float = 0.0
 
+
+_MEMBER_FACTS = "incarnation", "peer_address", "client_address", "zone", "tags", "version", "left", "left_at"
+"""The fields of a member in the column `facts`. The last release fails on any other key there."""
 
 _STANDALONE, _RETIRED = 1, 2
 """The flags of a member, in the column `first`."""
@@ -81,12 +85,12 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
         key, amount, *additions = slot
         facts = json.dumps([amount, *([*actor[:2], *mark, *actor[2:]] for actor, mark in additions)])
     elif kind is Kind.MEMBER:
-        fields = content._asdict()
-        bridges = fields.pop("bridges")  # not in `facts`: older versions fail on unknown keys there
-        first = _STANDALONE * fields.pop("is_standalone") | _RETIRED * fields.pop("is_retired") or None  # nor these
-        prefixes, epoch = fields.pop("conditional_prefixes"), fields.pop("first_incarnation")
-        second = json.dumps(prefixes).encode() if prefixes else None
-        key, value, facts = slot, json.dumps(bridges) if bridges else None, json.dumps(fields)
+        fields = {name: getattr(content, name) for name in _MEMBER_FACTS}
+        fields["version"] = write_marks(content, with_unknown_fields=True)
+        first = _STANDALONE * content.is_standalone | _RETIRED * content.is_retired or None
+        second = json.dumps(content.conditional_prefixes).encode() if content.conditional_prefixes else None
+        key, value, facts = slot, json.dumps(content.bridges) if content.bridges else None, json.dumps(fields)
+        epoch = content.first_incarnation
     else:
         fields = content._asdict()
         first = int(fields.pop("silence")) or None  # not in `facts`: older versions fail on unknown keys there
@@ -159,6 +163,7 @@ def decode_row(
             conditional_prefixes=tuple(json.loads(second or "[]")),
             first_incarnation=unpack(epoch or 0),
         )
+        content = read_marks(content)
     else:
         slot = (key, value)
         content = Accusation(**json.loads(facts), silence=UnreachableReason(first or 0))

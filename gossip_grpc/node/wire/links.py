@@ -35,7 +35,7 @@ from gossip_grpc.node.wire.common import decode_origin, encode_origin, malformed
 from gossip_grpc.node.wire.records import decode_records, encode_records
 from gossip_grpc.node.wire.voters import decode_voters, encode_voters
 
-PROTOCOL_VERSION = 11
+PROTOCOL_VERSION = 12
 """The newest version of the peer protocol. docs/protocol.md says how to add the next one."""
 
 

@@ -8,7 +8,6 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import ACCUSER_QUORUM, MemberState
 from gossip_grpc.core.model.limits import is_name
 from gossip_grpc.core.model.records import Accusation, Record
-from gossip_grpc.core.replica.compatibility import release_of
 from gossip_grpc.core.sites.report import SiteStatus
 from gossip_grpc.errors import LocalError, NotFoundError, Reason
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
@@ -39,7 +38,7 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
         client_address=member.client_address,
         zone=member.zone,
         tags=dict(member.tags),
-        version=release_of(member),
+        version=member.version,
         status=_NUMBERS[membership.status(name)],
         reachable=is_reachable(membership.status(name), answered=membership.directory.is_reachable(name)),
         phi=None if phi is None else round(phi, 3),

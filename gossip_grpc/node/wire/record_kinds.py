@@ -46,12 +46,7 @@ from gossip_grpc.core.model.records import (
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.node.wire.common import malformed_error
-
-MAX_MEMBER_BYTES = 128 << 10
-"""The largest member record accepted: tags at their highest configurable limit, plus the other fields."""
-
-MAX_UNIX_SECONDS = 253_402_300_799.0
-"""The last second of the year 9999, the upper limit of a Timestamp."""
+from gossip_grpc.node.wire.member_records import MAX_UNIX_SECONDS, decode_member, encode_member_fields
 
 RECORD_OVERHEAD = 48
 """An upper bound on a record's encoded bytes besides key and content, assuming realistic integers."""
@@ -368,53 +363,14 @@ def _read_event(message: Any, origin: Origin, _: list[Origin]) -> _Read:
 def _write_member(record: Record, _: _Index) -> _Written:
     """Encode a member record."""
     member: Member = record.content
-    fields = {
-        "incarnation": member.incarnation,
-        "peer_address": member.peer_address,
-        "client_address": member.client_address,
-        "zone": member.zone,
-        "tags": dict(member.tags),
-        "version": member.version,
-        "left": member.left,
-        "left_at_seconds": member.left_at,
-        "bridges": member.bridges,
-        "is_standalone": member.is_standalone,
-        "conditional_prefixes": member.conditional_prefixes,
-        "is_retired": member.is_retired,
-        "first_incarnation": member.first_incarnation,
-    }
+    fields = encode_member_fields(member)
     tags = sum(size_of(key) + size_of(value) + 8 for key, value in member.tags.items())
-    return (
-        "members",
-        1024 + tags + sum(size_of(text) + 3 for text in member.bridges + member.conditional_prefixes),
-        fields,
-    )
+    lists = sum(size_of(text) + 3 for text in member.bridges + member.conditional_prefixes)
+    return "members", 1024 + tags + lists + 34 * len(member.earlier_generations) + len(member.unknown_fields), fields
 
 
 def _read_member(message: Any, origin: Origin, _: list[Origin]) -> _Read:
-    if not message.incarnation:
-        raise malformed_error("incarnation", "from 1", "0")
-    if ":" not in message.peer_address:
-        raise malformed_error("peer_address", "HOST:PORT", message.peer_address[:60])
-    if not 0.0 <= message.left_at_seconds <= MAX_UNIX_SECONDS:
-        raise malformed_error("left_at_seconds", "Unix time in seconds, or 0", str(message.left_at_seconds))
-    if (size := message.ByteSize()) > MAX_MEMBER_BYTES:
-        raise malformed_error("", f"at most {MAX_MEMBER_BYTES} bytes", f"{size} bytes")
-    return origin.node_id, Member(
-        message.incarnation,
-        message.peer_address,
-        message.client_address,
-        message.zone,
-        dict(message.tags),
-        message.version,
-        message.left,
-        message.left_at_seconds,
-        tuple(message.bridges),
-        message.is_standalone,
-        tuple(message.conditional_prefixes),
-        message.is_retired,
-        message.first_incarnation,
-    )
+    return origin.node_id, decode_member(message)
 
 
 _UNREACHABLE_REASONS = {int(silence): silence for silence in UnreachableReason}

@@ -4,7 +4,6 @@ import pytest
 
 from gossip_grpc.core.conditions.proposer import LOST_MAJORITY_EVENT
 from gossip_grpc.core.node.lifecycle import MAX_RECENT_GENERATIONS
-from gossip_grpc.core.replica.compatibility import list_earlier_generations, release_of
 from gossip_grpc.errors import Reason
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED
 from gossip_grpc.version import __version__
@@ -150,7 +149,7 @@ def test_a_vote_survives_many_new_addresses():
             world.run_until(world.now + 1.0)
         world.run_until(world.now + 1.0)
     member = world.hosts["n1"].engine.lifecycle.member
-    assert (len(list_earlier_generations(member)), release_of(member)) == (MAX_RECENT_GENERATIONS + 1, __version__)
+    assert (len(member.earlier_generations), member.version) == (MAX_RECENT_GENERATIONS + 1, __version__)
     act(world, "heal; readdress n2; resolve n2 n1; restart n2")
     world.run_until(world.now + 30.0)
     assert update_now(world, "n2") == ACKNOWLEDGED

@@ -106,7 +106,7 @@ def test_stored_voters_continue_without_a_list_and_ask_for_one():
 def test_no_call_goes_to_a_deciding_member_of_the_last_release_that_needs_no_majority():
     world = play(f"{DECLARED}; {WARM}", 2.0)
     first = world.hosts["n1"]
-    first.engine.lifecycle.announce_member(first.engine.lifecycle.member._replace(version="0.1"), world.now)
+    first.engine.lifecycle.announce_member(first.engine.lifecycle.member._replace(abstains=True), world.now)
     world.hosts["n2"].store.merge([first.store.members()["n1"]], world.now)
     world.hosts["n2"].engine.conditions.order.select_member = lambda: "n1"
     assert update_now(world, "n2") == Reason.MEMBER_UNREACHABLE

@@ -1,4 +1,4 @@
-"""Until when a hold lasts: renewals, expiry, takeovers, several sites, and voters of release 0.12.0."""
+"""Until when a hold lasts: renewals, expiry, takeovers, and several sites."""
 
 import pytest
 
@@ -8,13 +8,10 @@ from gossip_grpc.core.conditions.locks import (
     Hold,
     LockAction,
     find_grant_time,
-    is_lasting,
     list_hold_records,
     list_holds,
 )
 from gossip_grpc.core.messages import Outbox
-from gossip_grpc.core.replica.compatibility import serves_streams
-from gossip_grpc.lab.sim.host import SimulatedHost
 from tests.core.conditions.scenarios import (
     SITE,
     acquire,
@@ -172,30 +169,6 @@ def test_a_site_does_not_end_the_holds_of_another_site():
     assert len(list_records(world, "shop/job", "n2")) == 1
     assert world.hosts["n2"].engine.conditions.count_waiters(["shop/job"]) == {}
     finish(world, 70.0)
-
-
-def test_while_a_voter_runs_the_last_release_each_hold_is_exclusive_and_its_record_expires(monkeypatch):
-    def announce(host):
-        member = member_record(host)
-        return member._replace(version=member.version.replace("+holds", "")) if host.name in old else member
-
-    def restart_voter():
-        act(world, "crash n3 disk; restart n3")
-        world.run_until(world.now + 3)
-
-    old, member_record = {"n3"}, SimulatedHost.member_record
-    monkeypatch.setattr(SimulatedHost, "member_record", announce)
-    world = play(SITE, 1.0)
-    assert [serves_streams(world.hosts["n1"].store.members(), name) for name in ("n2", "n3")] == [True, False]
-    hold = acquire(world, "me", limit=3).hold
-    assert (hold.limit, acquire(world, "other", limit=3).is_conflict) == (1, True)
-    assert find_grant_time(list_records(world)[0]) is None
-    for is_upgraded in (False, True, False):
-        old = set() if is_upgraded else {"n3"}
-        restart_voter()
-        assert renew(world, {"job": hold}).failed_tokens == [hold.token]
-        [record] = request_lock(world, LockAction.RENEW, Hold(hold.token)).records
-        assert is_lasting(record) == is_upgraded
 
 
 def test_the_log_names_an_expired_hold_its_successor_and_each_deciding_member(monkeypatch):

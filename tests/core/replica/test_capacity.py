@@ -49,12 +49,12 @@ def test_a_full_store_renews_and_deletes_but_adds_no_ttl():
 def test_the_limit_of_the_smallest_running_member_applies():
     engine = start(limits=Limits(max_data_bytes=9 * MIB))
     store, capacity = engine.store, engine.writes.capacity
-    store.merge([member(B, version=f"1+mem{MIB}"), member(C, version=f"1+mem{MIB}")], 0.0)
+    store.merge([member(B, max_data_bytes=MIB), member(C, max_data_bytes=MIB)], 0.0)
     limits = []
     for change in (
         lambda: None,
         lambda: store.leases.set_down("b", 0.0, down=True),
-        lambda: store.merge([member(C, 2, incarnation=2, version=f"1+mem{20 * MIB}")], 0.0),
+        lambda: store.merge([member(C, 2, incarnation=2, max_data_bytes=20 * MIB)], 0.0),
     ):
         change()
         capacity.update()

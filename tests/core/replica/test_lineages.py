@@ -1,22 +1,17 @@
-"""Touches and conditional writes never undo a plain write, also through early purges, a rollback and an upgrade."""
-
-import random
+"""Touches and conditional writes never undo a plain write, also through early purges."""
 
 import pytest
 
 from gossip_grpc.core.cleanup.eviction import CATCH_UP_PERIOD
-from gossip_grpc.core.model.records import Kind, Record, flags_of, make_record, value_of
+from gossip_grpc.core.model.records import Kind, Record, flags_of, value_of
 from gossip_grpc.core.replica import lineages
-from gossip_grpc.core.replica.lineages import MAX_ROOT_AGE, ROOTS_SINCE_KEY, derive_conditional, mark_upgrade
-from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.replica.lineages import MAX_ROOT_AGE, derive_conditional
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError
 from tests.core.conditions.scenarios import DECLARED, DISKS, act, play
 from tests.core.test_short_lived import held, run_until, start, sync
 from tests.core.test_sync_state import Cluster
-from tests.support.samples import A, B, C, member
-
-OLD, NEW = "0.12.0+strict+groups", "0.12.0+mem0+strict+groups"
+from tests.support.samples import A, B, C
 
 
 def read(store):
@@ -119,24 +114,6 @@ def test_a_delete_of_an_expired_key_beats_a_touch_that_is_still_on_its_way():
     assert agree(one, other) is None
 
 
-def test_touches_and_roots_wait_for_the_upgrade_of_all_members_even_of_those_that_are_down():
-    engine = start()
-    engine.writes.put("k", "v", 0.0, ttl=60_000)
-    engine.store.merge([member(B, version=OLD)], 0.0)
-    with pytest.raises(LocalError, match="upgrade b first"):
-        engine.writes.touch("k", 90_000, 0.0)
-    engine.store.leases.set_down("b", 0.0, down=True)
-    with pytest.raises(LocalError, match=r"upgrade b first\. It is down"):  # it would return, and miss the touch
-        engine.writes.touch("k", 90_000, 0.0)
-    run_until(engine, 2.0)
-    assert update(engine.store, "fresh").lineage is None
-    engine.store.merge([member(B, 2, incarnation=2, version=NEW)], 2.0)
-    engine.writes.put("session", "v", 2.0, ttl=60_000)
-    assert engine.writes.touch("session", 90_000, 2.0).is_touch
-    run_until(engine, 4.0)
-    assert update(engine.store, "derived").lineage.root_clock > engine.store.get(Kind.REGISTER, ROOTS_SINCE_KEY).clock
-
-
 def test_a_conditional_write_of_a_site_loses_to_a_delete_beyond_a_partition():
     world = play(f"{DECLARED}; {DISKS}; at 1900ms update n1 list", 3.0)
     act(world, "cut n1 n2 | n3; n3 delete list; update n1 list")
@@ -162,83 +139,3 @@ def test_a_session_ends_if_its_expiry_had_to_be_forgotten():
     cluster = Cluster("cluster 3 evict=1s", *touches, "at 5s cut n1 n2 | n3", "at 150s heal")
     cluster.run_until(200)
     assert [read(host.store) for host in cluster.live_hosts()] == [None] * 3
-
-
-# A model of a rollback and a second upgrade, on real stores
-
-
-def strip(record):
-    return Record(record.kind, record.slot, record.origin, record.sequence, record.clock, record.content)
-
-
-class Site:
-    """Three stores. A node of the last release drops the lineage of each record that it holds or receives."""
-
-    def __init__(self, seed):
-        self.rng = random.Random(seed)
-        self.stores = [Store(origin) for origin in (A, B, C)]
-        self.is_old = dict.fromkeys((A, B, C), False)
-        self.last = None
-        for store in self.stores:
-            self.announce(store)
-
-    def announce(self, store):
-        version = OLD if self.is_old[store.origin] else NEW
-        store.write(
-            Kind.MEMBER, store.origin.node_id, member(incarnation=store.next_sequence, version=version).content, 0.0
-        )
-
-    def exchange(self, source, target):
-        is_stripped = self.is_old[source.origin] or self.is_old[target.origin]
-        records = source.delta(target.digest()).records
-        target.merge([strip(one) if is_stripped else make_record(*one._fields()) for one in records], 0.0)
-        if not self.is_old[target.origin]:
-            mark_upgrade(target, 0.0)
-
-    def settle(self):
-        for source in self.stores * 2:
-            for target in self.stores:
-                self.exchange(source, target)
-
-    def switch_release(self, store):
-        self.is_old[store.origin] = not self.is_old[store.origin]
-        if (record := store.get(Kind.REGISTER, "k")) is not None:
-            store.merge([strip(record)], 0.0, repair=True)
-        self.announce(store)
-        self.settle()  # a rollout continues only once the node has synced
-
-    def update(self, store, value):
-        for other in self.stores:  # a deciding member has all earlier conditional writes
-            self.exchange(other, store)
-        is_old = self.is_old[store.origin]
-        self.last = store.write(Kind.REGISTER, "k", value, 0.0) if is_old else update(store, value)
-
-
-def loses_an_update(seed):
-    site = Site(seed)
-    for step in range(40):
-        store, choice = site.rng.choice(site.stores), site.rng.random()
-        if choice < 0.2:
-            site.switch_release(store)
-        elif choice < 0.7:
-            site.update(store, str(step))
-        else:
-            site.exchange(site.rng.choice(site.stores), store)
-    site.settle()
-    return any(read(store) != value_of(site.last) for store in site.stores)
-
-
-@pytest.mark.no_cover
-def test_no_conditional_write_is_lost_through_rollbacks_and_upgrades():
-    assert not [seed for seed in range(150) if loses_an_update(seed)]
-
-
-@pytest.mark.no_cover
-def test_without_the_mark_of_an_upgrade_a_copy_without_its_root_would_beat_its_successors(monkeypatch):
-    def derive_without_mark(store, key, clock, now):
-        with monkeypatch.context() as patch:
-            patch.setattr(lineages, "ROOTS_SINCE_KEY", "none")
-            return lineages.derive_conditional(store, key, clock, now)
-
-    monkeypatch.setitem(globals(), "derive_conditional", derive_without_mark)
-    assert any(map(loses_an_update, range(150)))

@@ -69,9 +69,6 @@ async def test_it_fails_where_nothing_could_confirm_it(monkeypatch):
         with pytest.raises(GossipError) as raised:
             await list_keys(node)
         assert raised.value.reason == Reason.NO_VOTERS
-        node.engine.store.marks.outdated.add("old")
-        with pytest.raises(GossipError, match="upgrade old first"):
-            await list_keys(node, "own/")
 
     async def ignore_the_field(*_):
         return kv_pb2.KeyValueServiceListResponse()

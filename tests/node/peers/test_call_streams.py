@@ -7,7 +7,7 @@ import pytest
 from gossip_grpc import GossipError
 from gossip_grpc.errors import Reason
 from gossip_grpc.gen.gossip.v1.peer_pb2 import StreamedCall
-from gossip_grpc.node.peers.call_streams import MAX_STREAMED_BYTES, CallQueue, CallStream
+from gossip_grpc.node.peers.call_streams import MAX_STREAMED_BYTES, CallQueue
 from gossip_grpc.node.server.transport import streamed_calls
 from tests.support.nodes import agree, cluster
 from tests.support.timing import CALL_TIMEOUT
@@ -48,12 +48,3 @@ async def test_a_node_rejects_calls_beyond_the_limit_of_a_stream_without_any_eff
         with pytest.raises(GossipError) as caught:
             await caller.kv.create("second", "1")
     assert (caught.value.reason, caught.value.may_have_taken_effect) == (Reason.DECISION_LIMIT, False)
-
-
-async def test_a_member_of_the_last_release_gets_only_unary_calls(monkeypatch):
-    opened = []
-    monkeypatch.setattr("gossip_grpc.core.replica.compatibility.times_holds", lambda _: False)
-    monkeypatch.setattr(CallStream, "begin_opening", lambda *_: opened.append(True))
-    async with cluster(2, has_voters=True) as (_, caller):
-        await caller.kv.create("first", "1")
-    assert not opened

@@ -103,7 +103,7 @@ async def test_a_call_that_was_never_sent_is_reported_as_safe_to_retry(monkeypat
 
 
 async def test_unary_calls_beyond_the_limit_wait_at_the_caller(monkeypatch, held_calls):
-    monkeypatch.setattr("gossip_grpc.core.replica.compatibility.times_holds", lambda _: False)
+    monkeypatch.setattr(member_calls, "MAX_STREAMED_BYTES", 0)
     monkeypatch.setattr(member_calls, "MAX_CALLS_IN_FLIGHT", 3)
     monkeypatch.setattr("gossip_grpc.node.conditions.admission.MIN_CALLS", 100)
     arrived, release = held_calls

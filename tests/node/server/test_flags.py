@@ -9,7 +9,7 @@ from click.testing import CliRunner
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.client import Item
-from gossip_grpc.errors import GossipError, InvalidArgumentError
+from gossip_grpc.errors import InvalidArgumentError
 from tests.support.nodes import agree, cluster, config
 
 LARGEST = 2**64 - 1
@@ -88,13 +88,8 @@ async def test_the_restore_command_keeps_the_flags(with_history, words):
     assert await list_flags(node) == {"key": 7}
 
 
-async def test_flags_are_rejected_if_they_could_be_lost(node):
+async def test_flags_beyond_64_bits_are_rejected(node):
     for flags in -1, 2**64:
         with pytest.raises(InvalidArgumentError, match="flags"):
             await node.kv.put("key", "v", flags=flags)
-    node.engine.store.marks.outdated.add("old")
-    items = [Item("key", "v", flags=1)]
-    for write in node.kv.put("key", "v", flags=1), node.kv.put_many(items), node.kv.apply(put=items):
-        with pytest.raises(GossipError, match="upgrade old first"):
-            await write
     assert await list_flags(node) == {}

@@ -20,7 +20,7 @@ from gossip_grpc.core.sync.inbound import InboundDelta, check_records
 from gossip_grpc.errors import LocalError, Reason, RemoteError, UnreadableDigestError
 from gossip_grpc.gen.gossip.v1 import common_pb2, peer_pb2
 from gossip_grpc.node.wire import common, digests, links
-from gossip_grpc.node.wire.record_kinds import MAX_UNIX_SECONDS
+from gossip_grpc.node.wire.member_records import MAX_UNIX_SECONDS
 from gossip_grpc.node.wire.records import _ChunkBuilder, encode_records, split_by_slot
 from tests.support import samples
 from tests.support.samples import (
@@ -55,10 +55,15 @@ contents = st.builds(
     texts,
     texts,
     st.dictionaries(texts, texts, max_size=3),
-    texts,
+    texts.filter(lambda text: "+" not in text),
     st.booleans(),
     st.floats(0.0, MAX_UNIX_SECONDS),
     first_incarnation=st.integers(0, UINT64),
+    level=st.integers(13, 2**32 - 1),
+    max_data_bytes=st.integers(0, UINT64),
+    list_checksum=st.sampled_from(["", "0123abcd"]),
+    earlier_generations=st.lists(st.integers(0, UINT64), max_size=4).map(tuple),
+    unknown_fields=st.sampled_from([b"", b"\xa0\x06\x01"]),
 )
 said = st.builds(
     Accusation,

@@ -35,7 +35,7 @@ const (
 	MemberStatus_MEMBER_STATUS_SUSPECT MemberStatus = 2
 	// The member has two accusers that are not accused themselves, or has been SUSPECT for too long.
 	MemberStatus_MEMBER_STATUS_DEAD MemberStatus = 3
-	// The member has left gracefully.
+	// The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which.
 	MemberStatus_MEMBER_STATUS_LEFT MemberStatus = 4
 )
 
@@ -166,7 +166,7 @@ const (
 	MemberEventKind_MEMBER_EVENT_KIND_SUSPECT MemberEventKind = 6
 	// The member is dead.
 	MemberEventKind_MEMBER_EVENT_KIND_DEAD MemberEventKind = 7
-	// The member has left gracefully.
+	// The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which.
 	MemberEventKind_MEMBER_EVENT_KIND_LEFT MemberEventKind = 8
 	// The member has been reaped. Only its node_id, its last status and the cause are set.
 	MemberEventKind_MEMBER_EVENT_KIND_FORGOTTEN MemberEventKind = 9
@@ -266,8 +266,11 @@ type Member struct {
 	Cause string `protobuf:"bytes,13,opt,name=cause,proto3" json:"cause,omitempty"`
 	// The incarnation with which the member's process started, so a higher one shows a restart. 0 if it is unknown.
 	FirstIncarnation uint64 `protobuf:"varint,14,opt,name=first_incarnation,json=firstIncarnation,proto3" json:"first_incarnation,omitempty"`
-	unknownFields    protoimpl.UnknownFields
-	sizeCache        protoimpl.SizeCache
+	// With the status LEFT: whether the member has only stopped, and may return with its data. It then still counts as a
+	// member. False after LeaveAfterHandover, and for a node without a disk.
+	IsStopped     bool `protobuf:"varint,15,opt,name=is_stopped,json=isStopped,proto3" json:"is_stopped,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Member) Reset() {
@@ -396,6 +399,13 @@ func (x *Member) GetFirstIncarnation() uint64 {
 		return x.FirstIncarnation
 	}
 	return 0
+}
+
+func (x *Member) GetIsStopped() bool {
+	if x != nil {
+		return x.IsStopped
+	}
+	return false
 }
 
 // A monitor's heartbeat statistics for a member. They are local to the monitor, and never replicated.
@@ -1222,7 +1232,7 @@ type ClusterServiceGetStatusResponse struct {
 	// Whether the node accepts writes. It does so once it has synced with its cluster or has given up on its seeds, and
 	// immediately if it has no seeds.
 	Ready bool `protobuf:"varint,8,opt,name=ready,proto3" json:"ready,omitempty"`
-	// Known members that have not left, including this node and SUSPECT or DEAD members.
+	// Known members that have not left for good, including this node and SUSPECT, DEAD or stopped members.
 	Members uint32 `protobuf:"varint,9,opt,name=members,proto3" json:"members,omitempty"`
 	// How many of `members` are ALIVE, including this node.
 	MembersAlive uint32 `protobuf:"varint,10,opt,name=members_alive,json=membersAlive,proto3" json:"members_alive,omitempty"`
@@ -1313,7 +1323,14 @@ type ClusterServiceGetStatusResponse struct {
 	// certificate) or `except-loopback`.
 	Tls map[string]string `protobuf:"bytes,100,rep,name=tls,proto3" json:"tls,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The gRPC implementation that serves the client port: `grpcio` or `nghttp2`.
-	ClientEngine  string `protobuf:"bytes,110,opt,name=client_engine,json=clientEngine,proto3" json:"client_engine,omitempty"`
+	ClientEngine string `protobuf:"bytes,110,opt,name=client_engine,json=clientEngine,proto3" json:"client_engine,omitempty"`
+	// The lowest feature level among the members, including those that are down: 14 once all run release 0.14. Features
+	// of a higher level fail with INCOMPATIBLE_PROTOCOL. 0 from release 0.13.0.
+	FeatureLevel uint32 `protobuf:"varint,120,opt,name=feature_level,json=featureLevel,proto3" json:"feature_level,omitempty"`
+	// How many of `members` are stopped (see `Member.is_stopped`).
+	MembersStopped uint32 `protobuf:"varint,121,opt,name=members_stopped,json=membersStopped,proto3" json:"members_stopped,omitempty"`
+	// Those of `site_voters` that are dead or stopped, sorted.
+	DownVoters    []string `protobuf:"bytes,122,rep,name=down_voters,json=downVoters,proto3" json:"down_voters,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -1696,6 +1713,27 @@ func (x *ClusterServiceGetStatusResponse) GetClientEngine() string {
 		return x.ClientEngine
 	}
 	return ""
+}
+
+func (x *ClusterServiceGetStatusResponse) GetFeatureLevel() uint32 {
+	if x != nil {
+		return x.FeatureLevel
+	}
+	return 0
+}
+
+func (x *ClusterServiceGetStatusResponse) GetMembersStopped() uint32 {
+	if x != nil {
+		return x.MembersStopped
+	}
+	return 0
+}
+
+func (x *ClusterServiceGetStatusResponse) GetDownVoters() []string {
+	if x != nil {
+		return x.DownVoters
+	}
+	return nil
 }
 
 // Writes that would be lost with a node or a site. Confirmations lag by a few seconds, so a busy node always has some.
@@ -3808,7 +3846,7 @@ var File_gossip_v1_cluster_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\n" +
-	"\x17gossip/v1/cluster.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xb0\x04\n" +
+	"\x17gossip/v1/cluster.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xcf\x04\n" +
 	"\x06Member\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3827,7 +3865,9 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\n" +
 	"status_age\x18\f \x01(\v2\x19.google.protobuf.DurationR\tstatusAge\x12\x14\n" +
 	"\x05cause\x18\r \x01(\tR\x05cause\x12+\n" +
-	"\x11first_incarnation\x18\x0e \x01(\x04R\x10firstIncarnation\x1a7\n" +
+	"\x11first_incarnation\x18\x0e \x01(\x04R\x10firstIncarnation\x12\x1d\n" +
+	"\n" +
+	"is_stopped\x18\x0f \x01(\bR\tisStopped\x1a7\n" +
 	"\tTagsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\x06\n" +
@@ -3905,7 +3945,7 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x06origin\x18\x01 \x01(\v2\x11.gossip.v1.OriginR\x06origin\x12\x1a\n" +
 	"\bsequence\x18\x02 \x01(\x04R\bsequence\x12.\n" +
 	"\x05above\x18\x03 \x03(\v2\x18.gossip.v1.SequenceRangeR\x05above\" \n" +
-	"\x1eClusterServiceGetStatusRequest\"\xcf\x11\n" +
+	"\x1eClusterServiceGetStatusRequest\"\xbe\x12\n" +
 	"\x1fClusterServiceGetStatusResponse\x12\x17\n" +
 	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12\x1e\n" +
 	"\n" +
@@ -3964,7 +4004,11 @@ const file_gossip_v1_cluster_proto_rawDesc = "" +
 	"\x0einitial_voters\x18V \x03(\tR\rinitialVoters\x12\x16\n" +
 	"\x06advice\x18W \x03(\tR\x06advice\x12E\n" +
 	"\x03tls\x18d \x03(\v23.gossip.v1.ClusterServiceGetStatusResponse.TlsEntryR\x03tls\x12#\n" +
-	"\rclient_engine\x18n \x01(\tR\fclientEngine\x1a9\n" +
+	"\rclient_engine\x18n \x01(\tR\fclientEngine\x12#\n" +
+	"\rfeature_level\x18x \x01(\rR\ffeatureLevel\x12'\n" +
+	"\x0fmembers_stopped\x18y \x01(\rR\x0emembersStopped\x12\x1f\n" +
+	"\vdown_voters\x18z \x03(\tR\n" +
+	"downVoters\x1a9\n" +
 	"\vMemoryEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a6\n" +

@@ -37,7 +37,7 @@ class _MemberStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberSt
     MEMBER_STATUS_DEAD: _MemberStatus.ValueType  # 3
     """The member has two accusers that are not accused themselves, or has been SUSPECT for too long."""
     MEMBER_STATUS_LEFT: _MemberStatus.ValueType  # 4
-    """The member has left gracefully."""
+    """The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
 
 class MemberStatus(_MemberStatus, metaclass=_MemberStatusEnumTypeWrapper):
     """The status of a member, as the connected node sees it."""
@@ -51,7 +51,7 @@ MEMBER_STATUS_SUSPECT: MemberStatus.ValueType  # 2
 MEMBER_STATUS_DEAD: MemberStatus.ValueType  # 3
 """The member has two accusers that are not accused themselves, or has been SUSPECT for too long."""
 MEMBER_STATUS_LEFT: MemberStatus.ValueType  # 4
-"""The member has left gracefully."""
+"""The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
 Global___MemberStatus: _TypeAlias = MemberStatus  # noqa: Y015
 
 class _MonitorPhase:
@@ -111,7 +111,7 @@ class _MemberEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Membe
     MEMBER_EVENT_KIND_DEAD: _MemberEventKind.ValueType  # 7
     """The member is dead."""
     MEMBER_EVENT_KIND_LEFT: _MemberEventKind.ValueType  # 8
-    """The member has left gracefully."""
+    """The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
     MEMBER_EVENT_KIND_FORGOTTEN: _MemberEventKind.ValueType  # 9
     """The member has been reaped. Only its node_id, its last status and the cause are set."""
     MEMBER_EVENT_KIND_SYNC: _MemberEventKind.ValueType  # 30
@@ -141,7 +141,7 @@ MEMBER_EVENT_KIND_SUSPECT: MemberEventKind.ValueType  # 6
 MEMBER_EVENT_KIND_DEAD: MemberEventKind.ValueType  # 7
 """The member is dead."""
 MEMBER_EVENT_KIND_LEFT: MemberEventKind.ValueType  # 8
-"""The member has left gracefully."""
+"""The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
 MEMBER_EVENT_KIND_FORGOTTEN: MemberEventKind.ValueType  # 9
 """The member has been reaped. Only its node_id, its last status and the cause are set."""
 MEMBER_EVENT_KIND_SYNC: MemberEventKind.ValueType  # 30
@@ -190,6 +190,7 @@ class Member(_message.Message):
     STATUS_AGE_FIELD_NUMBER: _builtins.int
     CAUSE_FIELD_NUMBER: _builtins.int
     FIRST_INCARNATION_FIELD_NUMBER: _builtins.int
+    IS_STOPPED_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node's stable ID."""
     generation: _builtins.int
@@ -220,6 +221,10 @@ class Member(_message.Message):
     """A human-readable cause of this status."""
     first_incarnation: _builtins.int
     """The incarnation with which the member's process started, so a higher one shows a restart. 0 if it is unknown."""
+    is_stopped: _builtins.bool
+    """With the status LEFT: whether the member has only stopped, and may return with its data. It then still counts as a
+    member. False after LeaveAfterHandover, and for a node without a disk.
+    """
     @_builtins.property
     def tags(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its tags."""
@@ -245,10 +250,11 @@ class Member(_message.Message):
         status_age: _duration_pb2.Duration | None = ...,
         cause: _builtins.str = ...,
         first_incarnation: _builtins.int = ...,
+        is_stopped: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_phi", b"_phi", "phi", b"phi", "status_age", b"status_age"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_phi", b"_phi", "cause", b"cause", "client_address", b"client_address", "first_incarnation", b"first_incarnation", "generation", b"generation", "incarnation", b"incarnation", "node_id", b"node_id", "peer_address", b"peer_address", "phi", b"phi", "reachable", b"reachable", "status", b"status", "status_age", b"status_age", "tags", b"tags", "version", b"version", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_phi", b"_phi", "cause", b"cause", "client_address", b"client_address", "first_incarnation", b"first_incarnation", "generation", b"generation", "incarnation", b"incarnation", "is_stopped", b"is_stopped", "node_id", b"node_id", "peer_address", b"peer_address", "phi", b"phi", "reachable", b"reachable", "status", b"status", "status_age", b"status_age", "tags", b"tags", "version", b"version", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__phi: _TypeAlias = _typing.Literal["phi"]  # noqa: Y015
     _WhichOneofArgType__phi: _TypeAlias = _typing.Literal["_phi", b"_phi"]  # noqa: Y015
@@ -769,6 +775,9 @@ class ClusterServiceGetStatusResponse(_message.Message):
     ADVICE_FIELD_NUMBER: _builtins.int
     TLS_FIELD_NUMBER: _builtins.int
     CLIENT_ENGINE_FIELD_NUMBER: _builtins.int
+    FEATURE_LEVEL_FIELD_NUMBER: _builtins.int
+    MEMBERS_STOPPED_FIELD_NUMBER: _builtins.int
+    DOWN_VOTERS_FIELD_NUMBER: _builtins.int
     node_id: _builtins.str
     """The node's stable ID."""
     generation: _builtins.int
@@ -786,7 +795,7 @@ class ClusterServiceGetStatusResponse(_message.Message):
     immediately if it has no seeds.
     """
     members: _builtins.int
-    """Known members that have not left, including this node and SUSPECT or DEAD members."""
+    """Known members that have not left for good, including this node and SUSPECT, DEAD or stopped members."""
     members_alive: _builtins.int
     """How many of `members` are ALIVE, including this node."""
     clock: _builtins.int
@@ -835,6 +844,12 @@ class ClusterServiceGetStatusResponse(_message.Message):
     """Whether this node's site has voters. Otherwise it rejects conditional writes."""
     client_engine: _builtins.str
     """The gRPC implementation that serves the client port: `grpcio` or `nghttp2`."""
+    feature_level: _builtins.int
+    """The lowest feature level among the members, including those that are down: 14 once all run release 0.14. Features
+    of a higher level fail with INCOMPATIBLE_PROTOCOL. 0 from release 0.13.0.
+    """
+    members_stopped: _builtins.int
+    """How many of `members` are stopped (see `Member.is_stopped`)."""
     @_builtins.property
     def uptime(self) -> _duration_pb2.Duration:
         """Time since the node started."""
@@ -929,6 +944,10 @@ class ClusterServiceGetStatusResponse(_message.Message):
         certificate) or `except-loopback`.
         """
 
+    @_builtins.property
+    def down_voters(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Those of `site_voters` that are dead or stopped, sorted."""
+
     def __init__(
         self,
         *,
@@ -982,10 +1001,13 @@ class ClusterServiceGetStatusResponse(_message.Message):
         advice: _abc.Iterable[_builtins.str] | None = ...,
         tls: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         client_engine: _builtins.str = ...,
+        feature_level: _builtins.int = ...,
+        members_stopped: _builtins.int = ...,
+        down_voters: _abc.Iterable[_builtins.str] | None = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["_majority_problem", b"_majority_problem", "certificate_expire_time", b"certificate_expire_time", "gossip", b"gossip", "last_round_age", b"last_round_age", "majority_problem", b"majority_problem", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "storage", b"storage", "sync", b"sync", "uptime", b"uptime"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "advice", b"advice", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "client_engine", b"client_engine", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "deciding_member", b"deciding_member", "failures", b"failures", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "has_linearizable_conditions", b"has_linearizable_conditions", "has_strict_conditions", b"has_strict_conditions", "initial_voters", b"initial_voters", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "site_voters", b"site_voters", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tls", b"tls", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters", "zones", b"zones"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_majority_problem", b"_majority_problem", "absent_members", b"absent_members", "advice", b"advice", "certificate_expire_time", b"certificate_expire_time", "client_address", b"client_address", "client_engine", b"client_engine", "clock", b"clock", "cluster", b"cluster", "coverage", b"coverage", "coverage_hash", b"coverage_hash", "coverage_omitted", b"coverage_omitted", "deciding_member", b"deciding_member", "down_voters", b"down_voters", "failures", b"failures", "feature_level", b"feature_level", "fingerprint", b"fingerprint", "generation", b"generation", "gossip", b"gossip", "has_linearizable_conditions", b"has_linearizable_conditions", "has_strict_conditions", b"has_strict_conditions", "initial_voters", b"initial_voters", "last_round_age", b"last_round_age", "last_round_peer", b"last_round_peer", "limits", b"limits", "majority_problem", b"majority_problem", "members", b"members", "members_alive", b"members_alive", "members_stopped", b"members_stopped", "memory", b"memory", "node_id", b"node_id", "not_ready_reason", b"not_ready_reason", "oldest_protocol", b"oldest_protocol", "only_at_node", b"only_at_node", "only_at_site", b"only_at_site", "orders_by_time", b"orders_by_time", "origins", b"origins", "peer_address", b"peer_address", "problems", b"problems", "ready", b"ready", "records", b"records", "resident_bytes", b"resident_bytes", "selector", b"selector", "site_voters", b"site_voters", "storage", b"storage", "strategy", b"strategy", "sync", b"sync", "tls", b"tls", "tombstones", b"tombstones", "tombstones_blocked", b"tombstones_blocked", "uptime", b"uptime", "usage", b"usage", "version", b"version", "voters", b"voters", "zones", b"zones"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     _WhichOneofReturnType__majority_problem: _TypeAlias = _typing.Literal["majority_problem"]  # noqa: Y015
     _WhichOneofArgType__majority_problem: _TypeAlias = _typing.Literal["_majority_problem", b"_majority_problem"]  # noqa: Y015

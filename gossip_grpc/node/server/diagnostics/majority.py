@@ -4,7 +4,6 @@ import asyncio
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.sync_state import SyncState
-from gossip_grpc.core.replica.compatibility import is_branch
 from gossip_grpc.process.runtime.logs import get_logger
 
 WARNING_DELAY = 3.0
@@ -24,7 +23,7 @@ def describe_lost_majority(engine: Engine) -> str:
     names = ", ".join(absent[:MAX_NAMED_MEMBERS]) + (", ..." if len(absent) > MAX_NAMED_MEMBERS else "")
     own = engine.view.membership.own_member()
     # After a long outage, a branch has reaped the counted members, and no longer knows their site.
-    if (own is not None and is_branch(own)) or all(map(engine.view.membership.is_remote, absent)):
+    if (own is not None and own.is_branch) or all(map(engine.view.membership.is_remote, absent)):
         return f"has no majority without the absent members ({names}) at other sites; check them, and the links to them"
     return (
         f"has no majority without the absent members ({names}); restart them, or if they are permanently gone, run "

@@ -18,6 +18,7 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import MAX_NAME_LENGTH
 from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.replica.feature_level import cluster_level
 from gossip_grpc.core.replica.session import Session
 from gossip_grpc.errors import LocalError, LostError, Reason
 from gossip_grpc.gen.gossip.v1 import (
@@ -113,6 +114,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             coverage=coverage,
             uptime=encode_duration(round(now - node.started, 3)),
             version=__version__,
+            feature_level=cluster_level(store),
             strategy=str(node.config.strategy),
             selector=str(node.config.selector),
             peer_address=node.peer_address,

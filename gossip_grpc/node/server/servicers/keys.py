@@ -5,14 +5,13 @@ disconnects cannot leave a partial batch. Other calls run between batches.
 """
 
 import asyncio
-from collections.abc import AsyncIterator, Iterable, Sequence
+from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from typing import Any
 
 from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.model.limits import MAX_BATCH, RESERVED_PREFIX, is_internal_key
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Record
-from gossip_grpc.core.replica.new_features import require_upgraded_members
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError, NotFoundError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import (
@@ -123,7 +122,6 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         limits.check_key(key)
         limits.check_value(value)
         if request.flags:
-            _check_flags(self._node, [request])
             return self._node.engine.writes.put_many(
                 [PutEntry(key, value, ttl, request.node_bound, request.flags)], now
             )[0]
@@ -201,7 +199,6 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     async def Apply(
         self, request: kv_pb2.KeyValueServiceApplyRequest, context: Any
     ) -> kv_pb2.KeyValueServiceApplyResponse:
-        _check_flags(self._node, request.puts)
         return await self.conditional_writes.apply(request, context)
 
     async def List(
@@ -211,7 +208,6 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         parts = self._node.guard.find_readable(context, Data.KV, request.prefix)
         if not request.linearizable:
             return await read_entry_page(self._node, self._encoded_keys, request, parts)
-        require_upgraded_members(self._node.engine.store, "a linearizable listing")
         call = peer_pb2.DecideRequest(list=request, readable=parts)
         call.list.ClearField("session")
         call.request.session.CopyFrom(request.session)
@@ -269,12 +265,6 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self._node.limits.check_key(key, field, held=not is_internal_key(key))
 
 
-def _check_flags(node: RunningNode, puts: Iterable[Any]) -> None:
-    store = node.engine.store
-    if store.marks.outdated and any(put.flags for put in puts):
-        require_upgraded_members(store, "an entry with flags")
-
-
 def _encode_upload_session(node: RunningNode, last: list[Record]) -> common_pb2.Session:
     """Return the token of an upload, from its last write."""
     session = common.encode_session([record.dot for record in last], node.engine.store.clock.time)
@@ -301,7 +291,6 @@ async def _decode_batch(node: RunningNode, request: kv_pb2.KeyValueServicePutMan
     count = len(request.entries)
     if not 1 <= count <= MAX_BATCH:
         raise LocalError(f"entries has {count} items; give 1 to {MAX_BATCH} in a batch", field="entries")
-    _check_flags(node, request.entries)
     entries: list[PutEntry] = []
     for index, entry in enumerate(request.entries):
         if index % _ENTRIES_PER_STEP == _ENTRIES_PER_STEP - 1:
