@@ -1,9 +1,10 @@
 """What a node announces about its own part in conditional writes: its list, its prefixes, and whether it can vote."""
 
+from xxhash import xxh32_hexdigest
+
 from gossip_grpc.core.conditions.promises import list_kept_generations
 from gossip_grpc.core.conditions.site_voters import VoterRules
 from gossip_grpc.core.node.lifecycle import Lifecycle
-from gossip_grpc.core.replica.compatibility import mark_abstains, mark_earlier_generations, mark_list
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.settings import EngineSettings
 
@@ -24,7 +25,7 @@ class OwnVote:
         self._has_join = settings.has_join
         self._has_given_up_vote = False
         self._apply_settings()
-        lifecycle.member = mark_earlier_generations(lifecycle.member, list_kept_generations(store))
+        lifecycle.member = lifecycle.member._replace(earlier_generations=tuple(list_kept_generations(store)))
 
     def set_list(self, listed: frozenset[str], now: float) -> None:
         """Follow a reload of `initial_voters`."""
@@ -51,10 +52,10 @@ class OwnVote:
         was_listed = own in self._rules.initial_voters and not lifecycle.member.is_standalone
         lifecycle.has_lost_promise |= is_listed and not was_listed and not promise.ceiling
         has_vote = is_listed or is_former or is_standalone
-        member = mark_abstains(lifecycle.member, is_set=not has_vote)
+        checksum = xxh32_hexdigest(",".join(sorted(self.listed)).encode()) if self.listed else ""
         prefixes = self._prefixes if is_listed or (is_former and not is_standalone) else ()
-        lifecycle.member = mark_list(member, self.listed)._replace(
-            is_standalone=is_standalone, conditional_prefixes=prefixes
+        lifecycle.member = lifecycle.member._replace(
+            abstains=not has_vote, list_checksum=checksum, is_standalone=is_standalone, conditional_prefixes=prefixes
         )
         lifecycle.joining.set_voters(self.listed, own, self._store.members())
         self._rules.set_list(frozenset([own]) if is_standalone else self.listed)

@@ -8,7 +8,6 @@ from collections.abc import Iterable
 from gossip_grpc.core.conditions.site_voters import VoterRules
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.quorum import Quorum
-from gossip_grpc.core.replica.compatibility import has_retired
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason
 
@@ -38,7 +37,7 @@ class SiteKeys:
             self._overlaps = {
                 max(ours, theirs): name
                 for name, member in others.items()
-                if member.conditional_prefixes and not has_retired(member) and self._rules.is_remote(name)
+                if member.conditional_prefixes and not member.is_final and self._rules.is_remote(name)
                 for theirs in member.conditional_prefixes
                 for ours in self.prefixes
                 if ours.startswith(theirs) or theirs.startswith(ours)

@@ -168,26 +168,6 @@ async def test_a_renewal_needs_the_permission_for_each_of_its_locks(tmp_path):
             await client.run(locks.renew_locks([mine.name, theirs.name], [mine.token, theirs.token], DEADLINE))
 
 
-async def test_clients_of_a_node_of_the_last_release_call_again_and_renew_each_hold_alone(nodes, monkeypatch, renewals):
-    async def decide_for_old_node(self, request, context):
-        request.is_upgraded = False
-        return await decide_for_peer(self, request, context)
-
-    decide_for_peer, served = ConditionalWrites.decide_for_peer, []
-    monkeypatch.setattr(ConditionalWrites, "decide_for_peer", decide_for_old_node)
-    called = next(node for node in nodes if node.engine.conditions.order.select_member() != node.config.node_id)
-
-    async def wait():
-        async with called.lock("job"):
-            served.append(True)
-
-    async with called.lock("job", ttl=3), called.lock("other", ttl=3):
-        waiter = asyncio.create_task(wait())
-        await until(lambda: renewals.count(2) >= 4)
-        assert (served, count_waiters(nodes), renewals.count(1) >= 3) == ([], 0, True)
-    await asyncio.wait_for(waiter, DEADLINE)
-
-
 @pytest.mark.parametrize("is_outage", [False, True], ids=["held", "outage"])
 async def test_the_wait_is_kept_to_within_a_second(nodes, monkeypatch, is_outage):
     async def hang(*_):
