@@ -102,6 +102,7 @@ class ClusterSpec:
         outage: `acceptable_outage` in seconds.
         gather: `rumor_interval`, the seconds for which new writes are batched.
         retention: seconds for which tombstones are kept.
+        busy: whether its nodes have room for tombstones only while a member is away, as after many deletes.
         evict: the age in seconds at which two of three nodes evict all tombstones, as if they had no room; 0 for never.
         bootstrap: `bootstrap_window`, the seconds that a node waits for a seed before it accepts writes.
         timeout: seconds that a peer may take to respond.
@@ -148,6 +149,7 @@ class ClusterSpec:
     seeds: bool = True
     declared: bool = False
     evict: float = 0.0
+    busy: bool = False
 
 
 def default_spec(nodes: int, name: str, profile: Profile) -> ClusterSpec:

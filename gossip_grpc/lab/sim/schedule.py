@@ -69,6 +69,7 @@ _CLUSTER_OPTIONS = {
     "strategy": _OptionCodec(spelling.choice_reader(Strategy), str),
     "selector": _OptionCodec(spelling.choice_reader(SelectorKind), str),
     "named": _OptionCodec(spelling.read_switch, spelling.write_switch),
+    "busy": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "seeds": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "links": _OptionCodec(spelling.read_switch, spelling.write_switch),
     "declared": _OptionCodec(spelling.read_switch, spelling.write_switch),
