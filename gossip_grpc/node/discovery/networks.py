@@ -4,7 +4,6 @@ It need not: a private address may be used at two branches behind NAT, and a loo
 """
 
 from gossip_grpc.core.crdt.members import member_of
-from gossip_grpc.core.replica.compatibility import has_wan_profile
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import StoredMaintenance
 from gossip_grpc.node.discovery.host_names import scope_of
@@ -53,7 +52,7 @@ def host_of(store: Store, node_id: str) -> str:
 def site_of(store: Store, node_id: str) -> str:
     """Return a member's zone if that is a site of its own, and otherwise an empty name."""
     zone, members = _zone_of(store, node_id), map(member_of, store.members().values())
-    return zone if any(one.zone == zone and has_wan_profile(one) for one in members) else ""
+    return zone if any(one.zone == zone and one.has_wan_profile for one in members) else ""
 
 
 def _zone_of(store: Store, node_id: str) -> str:
