@@ -136,6 +136,10 @@ class AccessList:
             )
         return [f"{path}: {warning}" for warning in found]
 
+    def list_rights(self) -> list[Rights]:
+        """Return the permissions of each client."""
+        return [*self._tokens.values(), *self._certificates.values(), *filter(None, [self._anyone])]
+
     def reject_issuers(self, names: Iterable[str]) -> None:
         """Raise ConfigError if a client's own certificate is among these trusted ones, which can issue others."""
         for name in names:
