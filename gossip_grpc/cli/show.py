@@ -42,6 +42,7 @@ STYLES = {
     "unreachable": "yellow",
     "suspect": "yellow",
     "dead": "red",
+    "stopped": "yellow",
     "left": "dim",
     "healthy": "green",
     "unhealthy": "red",
@@ -50,7 +51,7 @@ STYLES = {
 }
 """Styles of cells that show a status."""
 
-_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "left": 3}
+_ORDER = {"alive": 0, "suspect": 1, "dead": 2, "stopped": 3, "left": 4}
 
 _MAX_SHOWN_RANGES = 5
 

@@ -11,9 +11,7 @@ from tests.support.samples import A
 def test_a_month_of_clock_readings_takes_little_memory_and_still_dates_a_new_absence():
     store, unreached, minutes = Store(A), [], 30 * 24 * 60
     store.members = lambda: unreached
-    membership = SimpleNamespace(
-        unreached_members=lambda: unreached, member_info=lambda _: None, accusations=lambda _: {}
-    )
+    membership = SimpleNamespace(away_members=lambda: unreached, member_info=lambda _: None, accusations=lambda _: {})
     absences = Absences(store, membership, period=60.0, reap_after=35 * 86_400.0)
     for minute in range(1, minutes + 1):
         store.clock.witness(minute)

@@ -79,7 +79,7 @@ def test_a_digest_confirms_only_what_it_covers_and_an_older_one_takes_nothing_ba
 
 def test_neither_the_node_itself_nor_a_member_that_has_left_confirms_anything(site):
     site.put("a")
-    site.merge(member(TILL, 2, incarnation=2, zone="branch", has_wan_profile=True, left=True))
+    site.merge(member(TILL, 2, incarnation=2, zone="branch", has_wan_profile=True, left=True, is_final=True))
     for name in ("shop", "till"):
         site.confirmations.record_coverage(name, site.store.coverage)
     assert site.counts() == (1, 1)

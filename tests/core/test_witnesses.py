@@ -14,6 +14,8 @@ from tests.core.conditions.scenarios import play
         ("cluster 3; at 5s cut n2 | n1 n3", 4.0, False),
         ("cluster 3; at 5s crash n3; at 30s crash n1", 30.0, True),
         ("cluster 3; at 5s leave n3; at 30s crash n1", 4.0, True),
+        ("cluster 3; at 5s leave n3 disk; at 30s crash n1", 4.0, False),
+        ("cluster 3; at 5s leave n3 disk; at 30s crash n1", 30.0, True),
         ("cluster 5; at 30s crash n1; at 30s pause n3", 30.0, True),
         ("cluster 5; at 30s cut n2 n3 | n1 n4 n5", 30.0, False),
         ("cluster 5; at 5s cut n2 n3 | n1 n4 n5", 4.0, False),

@@ -175,6 +175,14 @@ WEEK: dict[str, Event] = {
         at(2, lambda _: {"gossip_has_majority": 0}),
         {"GossipMajorityLost": (210, "Cluster shop has lost its majority, so jobs that need one do not run")},
     ),
+    "two voters are stopped": Event(
+        at(2, lambda _: {'gossip_voters_down{names="b, c", voters="3"}': 2, "gossip_has_voter_majority": 0}),
+        {"GossipVotersDown": (210, "2 of 3 voters are down: b, c. Conditional writes and locks fail")},
+    ),
+    "one voter is stopped": Event(
+        at(2, lambda _: {'gossip_voters_down{names="b", voters="3"}': 1, "gossip_has_voter_majority": 1}),
+        {"GossipVoterDown": (690, "1 of 3 voters down: b. The others are still a majority")},
+    ),
     "a node is out of sync for a minute": Event(
         at(2, lambda second: {"gossip_out_of_sync_seconds": second if second < 60 else 0}), {}
     ),

@@ -261,6 +261,7 @@ def _read_status(response: cluster_pb2.ClusterServiceGetStatusResponse) -> Statu
         site_voters=tuple(response.site_voters),
         initial_voters=tuple(response.initial_voters),
         advice=tuple(response.advice),
+        down_voters=tuple(response.down_voters),
         absent_members=tuple(response.absent_members),
         majority_problem=response.majority_problem if response.HasField("majority_problem") else None,
         storage=_read_storage(response.storage),

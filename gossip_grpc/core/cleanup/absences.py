@@ -1,8 +1,8 @@
 """Tells which writes have reached every member, although some members are unreachable now.
 
-An unreachable member may be running beyond a partition, where it can reset a share that is being folded. So it delays
-the folds that it has not received, until it is back or reaped. It must not delay earlier ones, or a cluster in which
-some member is always dead would never free a share.
+A member that is unreachable or stopped may be running beyond a partition, and reset a share that is being folded.
+So it delays the folds that it has not received, until it is back or reaped. It must not delay earlier ones, or a
+cluster in which some member is always dead would never free a share.
 """
 
 from gossip_grpc.core.crdt.members import accusation_of
@@ -32,7 +32,7 @@ class Absences:
     def update(self, now: float) -> None:
         """Record the members that are unreachable now, and drop those that have caught up or were reaped."""
         store, membership = self._store, self._membership
-        for name in membership.unreached_members():
+        for name in membership.away_members():
             first = self._absences[name][0] if name in self._absences else self._first_missed_at(name, now)
             self._absences[name] = first, now
         for name, (_, last) in list(self._absences.items()):

@@ -24,7 +24,7 @@ from enum import StrEnum
 from typing import NamedTuple
 
 from gossip_grpc.core.crdt.members import accusation_of, member_of
-from gossip_grpc.core.model.records import Record, UnreachableReason
+from gossip_grpc.core.model.records import Member, Record, UnreachableReason
 
 NEVER = float("inf")
 
@@ -130,8 +130,8 @@ class MemberInfo:
         is_updated = has_restarted or self.record.content != record.content
         self.status, self.record = status, record
         if status is before and not has_restarted:
-            if self.suspected_at != NEVER:
-                self.cause = cause  # there may be more accusers by now
+            if self.suspected_at != NEVER or status is MemberState.LEFT:
+                self.cause = cause  # there may be more accusers by now, or a stopped member has left for good
             return MemberChange(name, before, status, True, "updated its member record") if is_updated else None
         if has_restarted and status is MemberState.ALIVE:
             cause = f"restarted at {member_of(record).peer_address}"
@@ -210,12 +210,12 @@ def last_accusation_time(accusations: Iterable[Record], now: float, wall_offset:
     return min(now, max(times)) if times else None
 
 
-def describe_cause(status: MemberState, address: str, accusations: Mapping[str, Record]) -> str:
+def describe_cause(status: MemberState, member: Member, accusations: Mapping[str, Record]) -> str:
     """Explain a status for an operator."""
     if status is MemberState.LEFT:
-        return "left gracefully"
+        return "left gracefully" if member.is_final else "stopped gracefully, and may return"
     if not accusations:
         return ALIVE_CAUSE if status is MemberState.ALIVE else NO_ROUTE_CAUSE
     silences = {accusation_of(accusation).silence for accusation in accusations.values()}
-    found = [UNREACHABLE_CAUSES[silence].format(address) for silence in sorted(silences) if silence]
+    found = [UNREACHABLE_CAUSES[silence].format(member.peer_address) for silence in sorted(silences) if silence]
     return ": ".join(filter(None, (f"accused by {', '.join(sorted(accusations))}", ", ".join(found))))

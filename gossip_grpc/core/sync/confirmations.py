@@ -109,7 +109,8 @@ class Confirmations:
     def record_coverage(self, name: str, theirs: Coverage) -> None:
         """Record that a member has the writes of a version vector."""
         store = self._store
-        if name == store.origin.node_id or self._membership.status(name) is MemberState.LEFT:
+        has_left = self._membership.status(name) is MemberState.LEFT and name not in self._membership.stopped
+        if name == store.origin.node_id or has_left:
             return
         self.by_other_node.confirm([(origin, theirs.sequence(origin)) for origin in self._list_own_origins()])
         if self.orphaned and all(theirs.sequence(origin) >= last for origin, last in self.orphaned.items()):
@@ -130,11 +131,11 @@ class Confirmations:
 
     def list_site_origins(self, *, with_departed: bool = False) -> list[Origin]:
         """The recent writers that are not known to be at another site, and optionally those that have left one."""
-        membership = self._membership
+        membership, elsewhere = self._membership, self._membership.list_stopped_elsewhere()
         return sorted(
             one
             for one in self._store.coverage.recent_origins()
-            if not membership.is_remote(one.node_id)
+            if not (membership.is_remote(one.node_id) or one.node_id in elsewhere)
             or (with_departed and membership.status(one.node_id) is MemberState.LEFT)
         )
 

@@ -7,6 +7,7 @@ elsewhere.
 
 from collections.abc import Container
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import Membership, MemberState
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync.scheduler import Scheduler
@@ -26,7 +27,7 @@ def sync_with_witnesses(
 ) -> bool:
     """Start the rounds that are still needed, and return whether enough have begun and completed `since` a time.
 
-    The writes existed at the time `written_by`, so a member that was already dead then is no witness.
+    The writes existed at the time `written_by`, so a member that was already dead or stopped then is no witness.
     """
     witnesses = {
         name: info
@@ -35,8 +36,8 @@ def sync_with_witnesses(
         and name != store.origin.node_id
         and not membership.is_remote(name)
         and (info := membership.member_info(name)) is not None
-        and info.status is not MemberState.LEFT
-        and not (info.status is MemberState.DEAD and info.since < written_by)
+        and not member_of(info.record).is_final
+        and not (info.status in (MemberState.DEAD, MemberState.LEFT) and info.since < written_by)
     }
     alive = [name for name, info in witnesses.items() if info.status is MemberState.ALIVE]
     asked = alive[:MAX_ASKED_WITNESSES]

@@ -26,12 +26,14 @@ from prometheus_client.exposition import choose_encoder
 from prometheus_client.utils import floatToGoString
 
 from gossip_grpc.common.responses import DEPARTED_SECONDS
+from gossip_grpc.core.conditions.decider import join_names
 from gossip_grpc.core.conditions.locks import decode_hold, parse_hold_key
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.node.discovery.maintenance import read_orders
 from gossip_grpc.node.discovery.registry import Registry
+from gossip_grpc.node.server.diagnostics.absent import list_down_voters
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.locks import iter_hold_records
@@ -213,15 +215,23 @@ class _NodeCollector:
         states = [
             standing.status
             for standing in standings
-            if standing.status is not MemberState.LEFT or now - standing.since <= DEPARTED_SECONDS
+            if standing.status is not MemberState.LEFT
+            or (now - standing.since <= DEPARTED_SECONDS and standing.record.slot not in membership.stopped)
         ]
         counted = [(str(state).lower(), states.count(state)) for state in MemberState]
         yield _gauge(
             "gossip_members",
-            "Members by status, as this node sees them. Members that left count for one minute.",
-            counted,
+            "Members by status, as this node sees them. Members that left for good count for one minute.",
+            [*counted, ("stopped", len(membership.stopped))],
             "status",
         )
+        down, voters = list_down_voters(node.engine), node.engine.conditions.rules.voters.list_names()
+        text = "Voters of this node's site that are dead or stopped, with their names and the number of all voters."
+        family = GaugeMetricFamily("gossip_voters_down", text, labels=["names", "voters"])
+        family.add_metric([join_names(down), str(len(voters))], len(down))
+        yield family
+        text = "0 while too few voters of this node's site run for conditional writes and locks."
+        yield _gauge("gossip_has_voter_majority", text, int(not node.engine.conditions.rules.list_missing_voters()))
         dead = (
             (standing.record.origin.node_id, member_of(standing.record).peer_address, now - standing.gone_at)
             for standing in standings

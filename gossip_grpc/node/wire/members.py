@@ -34,6 +34,7 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
         generation=record.origin.generation,
         incarnation=member.incarnation,
         first_incarnation=member.first_incarnation,
+        is_stopped=member.is_stopped,
         peer_address=member.peer_address,
         client_address=member.client_address,
         zone=member.zone,
@@ -143,6 +144,8 @@ def _describe_verdict(engine: Engine, name: str, monitors: list[str], accusers: 
     """Describe what it would take to declare a member dead, by the rule of `Membership`."""
     settings = engine.settings.detector
     status = engine.view.membership.status(name)
+    if name in engine.view.membership.stopped:
+        return f"it is a member until it is forgotten, or until {_format_duration(settings.reap_after)} after its stop"
     if status is MemberState.LEFT:
         return f"it left gracefully, and is removed {_format_duration(settings.reap_after)} after leaving"
     if not accusers and name in engine.view.membership.cut_off_members():

@@ -32,7 +32,7 @@ def test_an_acknowledged_write_is_at_a_majority_and_a_minority_rejects_calls():
             with pytest.raises(GossipError) as caught:
                 first.kv.create("other", "bob")
             assert (caught.value.reason, caught.value.may_have_taken_effect) == (Reason.NO_MAJORITY, False)
-            assert any("rejects conditional writes" in text for text in first.status().problems)
+            assert any("rejects conditional writes" in text or "are down" in text for text in first.status().problems)
             first.kv.put("other", "plain writes keep working")
             with pytest.raises(ConditionFailedError):
                 others[0].kv.create("login", "bob", timeout=DEADLINE)

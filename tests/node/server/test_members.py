@@ -64,7 +64,7 @@ def test_a_member_has_its_status_with_age_and_cause() -> None:
     learn(engine, accusation("b", C), now=4.0)
     assert (shown(engine, "b").status, shown(engine, "b").status_age) == (2, encode_duration(6))
     assert shown(engine, "b").cause == "accused by c"
-    assert (shown(engine, "d").status, shown(engine, "d").cause) == (4, "left gracefully")
+    assert (shown(engine, "d").status, shown(engine, "d").cause) == (4, "stopped gracefully, and may return")
     assert (shown(engine, "c").status, shown(engine, "c").status_age) == (1, encode_duration(10))
     assert shown(engine, "a").cause == "the connected node"
 
@@ -131,7 +131,8 @@ def test_explain_says_what_would_make_a_member_dead() -> None:
     assert verdict(engine_of(), "a") == "it has no monitor, because there is no other unaccused member"
     pair = engine_of(member(B))
     assert verdict(pair) == "a, its only monitor, must accuse it for 0.75 s; nobody does now"
-    assert verdict(engine_of(member(B, left=True))) == "it left gracefully, and is removed 24 h after leaving"
+    assert verdict(engine_of(member(B, left=True, is_final=True))).startswith("it left gracefully, and is removed 24 h")
+    assert verdict(engine_of(member(B, left=True))).endswith("forgotten, or until 24 h after its stop")
     many = engine_of(*(member(Origin(name, 1)) for name in "bcdefghij"))
     assert verdict(many).startswith("2 unaccused members must accuse it, or any 2 for 0.75 s; ")
     learn(many, accusation("b", C), accusation("b", D), now=1.0)
@@ -173,13 +174,13 @@ async def test_members_are_filtered_by_status_zone_and_tags(node: Node) -> None:
     assert names(await node.members(zone="east", tags={"role": "web"}, statuses="alive")) == "c"
 
 
-async def test_status_counts_members_that_have_not_left_and_those_that_are_alive(node: Node) -> None:
+async def test_status_counts_members_that_have_not_left_for_good_and_those_that_are_alive(node: Node) -> None:
     recently = time.time()  # the next round would reap a member that died long ago
     learn(node.engine, accusation("b", A, at=recently), accusation("b", C, at=recently), now=node.driver.now())
     status = await node.status()
     dead = next(one for one in await node.members() if one.node_id == "b")
     assert (dead.status, dead.reachable) == ("dead", False)
-    assert (status.members, status.members_alive) == (3, 2)
+    assert (status.members, status.members_alive, status.members_stopped) == (4, 2, 1)
 
 
 async def test_a_page_token_is_valid_only_for_its_filter(node: Node) -> None:

@@ -79,7 +79,7 @@ async def test_a_watch_sends_all_members_then_current_then_changes() -> None:
         assert [bool(one.resume_token) for one in first] == [False, False, True]
         watched.learn(member(C))
         watched.learn(member(C, 2, incarnation=2, tags={"k": "v"}))
-        watched.learn(member(C, 3, incarnation=3, left=True))
+        watched.learn(member(C, 3, incarnation=3, left=True, is_final=True))
         watched.engine.failure_detection.reaper.drop_member("c")
         watched.engine.lifecycle.update_derived_state(2.0)
         watched.log_effects()

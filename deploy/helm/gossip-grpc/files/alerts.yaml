@@ -88,6 +88,30 @@ groups:
         annotations:
           summary: "Cluster {{ $labels.cluster }} has lost its majority, so jobs that need one do not run"
           runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipmajoritylost
+      - alert: GossipVotersDown
+        # Unlike the alerts about dead members, this includes voters that have stopped gracefully.
+        expr: >-
+          max by (namespace, job, cluster, names, voters) (
+            gossip_voters_down * on (job, instance) group_left (cluster) gossip_node_info
+            and on (job, instance) gossip_has_voter_majority == 0
+          ) > 0
+        for: 2m
+        labels: {severity: critical}
+        annotations:
+          summary: >-
+            {{ $value }} of {{ $labels.voters }} voters are down: {{ $labels.names }}. Conditional writes and locks fail
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipvotersdown
+      - alert: GossipVoterDown
+        expr: >-
+          max by (namespace, job, cluster, names, voters) (
+            gossip_voters_down * on (job, instance) group_left (cluster) gossip_node_info
+            and on (job, instance) gossip_has_voter_majority == 1
+          ) > 0
+        for: 10m
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $value }} of {{ $labels.voters }} voters down: {{ $labels.names }}. The others are still a majority"
+          runbook_url: https://github.com/gossip-grpc/gossip-grpc/blob/main/docs/alerts.md#gossipvoterdown
       - alert: GossipSyncStalled
         expr: >-
           gossip_last_round_age_seconds * on (job, instance) group_left (node_id) gossip_node_info > 60

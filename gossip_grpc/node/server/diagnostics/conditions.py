@@ -7,6 +7,7 @@ from gossip_grpc.core.conditions.fitness import RUN_ALONE_ADVICE
 from gossip_grpc.core.conditions.site_keys import describe_overlap
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.messages import Stage
+from gossip_grpc.node.server.diagnostics.absent import list_down_voters
 
 
 def list_condition_problems(engine: Engine, now: float) -> Iterator[str]:
@@ -50,7 +51,8 @@ def _explain_rejection(engine: Engine, now: float) -> str:
     if not rules.voters.clock and (remote := sorted(filter(rules.is_remote, rules.initial_voters))):
         return f"initial_voters has members of another site: {join_names(remote)}. List only the nodes of this site"
     if problem := conditions.describe_missing_voters():
-        return problem
+        is_reported = set(rules.list_missing_voters()) <= set(list_down_voters(engine))
+        return "" if is_reported else problem
     if not rules.voters.clock and (others := sorted(rules.view.running.keys() - rules.view.agreeing)):
         return f"it knows no voters, and initial_voters differs at {join_names(others)}. Give each node the same list"
     if absent := rules.list_unreached():

@@ -4,6 +4,7 @@ import asyncio
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.sync_state import SyncState
+from gossip_grpc.node.server.diagnostics.absent import describe_down_voters
 from gossip_grpc.process.runtime.logs import get_logger
 
 WARNING_DELAY = 3.0
@@ -34,10 +35,12 @@ def describe_lost_majority(engine: Engine) -> str:
 def describe_lost_votes(engine: Engine) -> str:
     """Like `describe_lost_majority`, but also if only the site's conditional writes lack their majority."""
     if problem := describe_lost_majority(engine):
-        return problem
+        return ", and ".join(filter(None, (problem, describe_down_voters(engine))))
     rules = engine.conditions.rules
     if not (engine.ready and rules.voters.clock and (missing := rules.list_missing_voters())):
         return ""
+    if down := describe_down_voters(engine):
+        return f"rejects conditional writes and locks, because {down}"
     names = ", ".join(missing[:MAX_NAMED_MEMBERS]) + (", ..." if len(missing) > MAX_NAMED_MEMBERS else "")
     return f"rejects conditional writes, because its site lacks the votes of {names}; see `gossip-grpc status`"
 

@@ -7,6 +7,7 @@ from gossip_grpc.core.conditions.decider import join_names
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.core.model.limits import MAX_CLOCK_SKEW
+from gossip_grpc.node.server.diagnostics.absent import list_offline_zones, list_stop_problems, list_voter_problems
 from gossip_grpc.node.server.diagnostics.capacity import list_capacity_problems
 from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems
 from gossip_grpc.node.server.diagnostics.health import health_of
@@ -31,6 +32,10 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
     """Yield a sentence for each current problem, the most severe first."""
     engine, now = node.engine, node.driver.now()
     health = health_of(engine)
+    voter_problems = list(list_voter_problems(engine))
+    has_no_quorum = bool(engine.conditions.rules.list_missing_voters())
+    if has_no_quorum:
+        yield from voter_problems
     if not health.ready:
         yield f"This node rejects writes: it {health.description}."
     elif problem := engine.sync_state.problem:
@@ -42,6 +47,8 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
     yield from node.copies.retirements.describe(now)
     yield from _unconfirmed_problems(node)
     yield from _condition_problems(node)
+    if not has_no_quorum:
+        yield from voter_problems
     yield from _site_problems(node)
     yield from _task_problems(node)
     yield from _certificate_problems(node)
@@ -58,6 +65,7 @@ def list_problems(node: RunningNode, *, is_admin: bool = False) -> Iterator[str]
     alive = sum(engine.view.membership.status(name) is MemberState.ALIVE for name in members)
     if len(dead) > 1:  # a single one is obvious from the member list
         yield f"{len(dead)} members appear dead: {join_names(dead)}. If they are running, the network is partitioned."
+    yield from list_stop_problems(engine)
     for peer, error in node.driver.errors.list_recent():
         if not (health.ready and error.startswith("UNAVAILABLE")):  # the member list shows unreachable peers
             yield f"The peer at {peer}: {error}"
@@ -89,7 +97,7 @@ def _condition_problems(node: RunningNode) -> Iterator[str]:
 
 def _site_problems(node: RunningNode) -> Iterator[str]:
     engine = node.engine
-    offline = [site.zone for site in engine.view.sites.describe_sites() if not site.is_reached]
+    offline = list_offline_zones(engine)
     if not offline or not engine.ready:
         return
     subject = "1 site is" if len(offline) == 1 else f"{len(offline)} sites are"
@@ -98,7 +106,7 @@ def _site_problems(node: RunningNode) -> Iterator[str]:
     overdue = set()
     for name, record in engine.store.members().items():
         info, zone = engine.view.membership.member_info(name), member_of(record).zone
-        died_at = info.gone_at if info is not None and info.status is MemberState.DEAD else None
+        died_at = info.gone_at if info is not None and not member_of(record).is_final else None
         if zone in offline and died_at is not None and died_at < warn_before:
             overdue.add(zone)
     if overdue:

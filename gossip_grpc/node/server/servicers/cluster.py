@@ -33,6 +33,7 @@ from gossip_grpc.node.peers.new_seeds import MAX_NEW_SEEDS, join_seeds
 from gossip_grpc.node.peers.pings import ping, ping_timeout
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
 from gossip_grpc.node.server.diagnostics import diagnosis
+from gossip_grpc.node.server.diagnostics.absent import list_down_voters
 from gossip_grpc.node.server.diagnostics.conditions import (
     has_linearizable_conditions,
     list_voter_advice,
@@ -122,6 +123,8 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
             client_engine=node.client_engine,
             members=known,
             members_alive=alive,
+            members_stopped=len(engine.view.membership.stopped),
+            down_voters=list_down_voters(engine),
             gossip=cluster_pb2.GossipCounters(**{name: getattr(counters, name) for name in counters.__slots__}),
             last_round_age=encode_duration(round(now - last[0], 3)) if last else None,
             last_round_peer=last[1] if last else "",

@@ -119,11 +119,10 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         return list(page.versions), sources, following
 
     def _select_members(self, node_id: str | None) -> list[str]:
-        """Return the named member, or all that have not left."""
+        """Return the named member, or all that have not left for good."""
         engine, own = self._node.engine, self._node.config.node_id
         if node_id is None:
-            status = engine.view.membership.status
-            return sorted({own, *(name for name in engine.store.members() if status(name) is not MemberState.LEFT)})
+            return sorted({own, *(name for name, one in engine.store.members().items() if not one.content.is_final)})
         if node_id != own:
             members.find_member(engine, node_id)
         return [node_id]
@@ -170,6 +169,8 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         if name == self._node.config.node_id:
             return await self._recorder.read_page(selection)
         status, request = self._node.engine.view.membership.status(name), ReadRequest(target_node_id=name)
+        if name in self._node.engine.view.membership.stopped:
+            return await self._report_unreachable(name, "is stopped", selection)
         if status is MemberState.LEFT:
             return _build_failure(name, "has left")
         if status is MemberState.DEAD:
