@@ -24,11 +24,13 @@ from gossip_grpc.lab.sim.scenario import Schedule
 from gossip_grpc.lab.sim.schedule import format_action, parse
 from gossip_grpc.lab.sim.sites.checks import CheckCounts
 from gossip_grpc.lab.sim.sites.generate import generate_sites
+from gossip_grpc.lab.sim.stops.generate import generate_stops
 
 WORKLOADS: dict[str, Callable[[int], str]] = {
     "general": generate,
     "copies": generate_copies,
     "reuse": generate_reuse,
+    "stops": generate_stops,
     "conditions": generate_conditions,
 }
 """The generators of schedules, by the value of `--workload`."""

@@ -54,6 +54,7 @@ from gossip_grpc.lab.sim.copies import faults as copy_faults
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.purges import faults as purge_faults
 from gossip_grpc.lab.sim.reuse import faults as reuse_faults
+from gossip_grpc.lab.sim.stops import faults as stop_faults
 from gossip_grpc.node.discovery import instances as instances_module
 from gossip_grpc.node.discovery.deadlines import Deadlines
 
@@ -892,6 +893,7 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         draining_worker_wins,
         *purge_faults.PLANTS,
         *reuse_faults.PLANTS,
+        *stop_faults.PLANTS,
         *copy_faults.PLANTS,
         *condition_faults.PLANTS,
     )
@@ -902,6 +904,7 @@ WORKLOAD_OF = {
     plant.__name__.replace("_", "-"): workload
     for workload, plants in (
         ("reuse", reuse_faults.PLANTS),
+        ("stops", stop_faults.PLANTS),
         ("copies", copy_faults.PLANTS),
         ("conditions", condition_faults.PLANTS),
     )

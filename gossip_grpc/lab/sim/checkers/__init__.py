@@ -31,6 +31,7 @@ The final checks run once every fault is repaired and the cluster has converged:
 | `once`        | a node that knows several increments with one request id counts them once                         |
 | `owners`      | a register with a single writer has that writer's last value                                      |
 | `touches`     | no node shows a touch of a value that a deleter had seen                                          |
+| `outages`     | with `busy=on`, no early purge has ended a touched key or brought a deleted one back              |
 | `oblivion`    | if no node is missing, tombstones are purged after their retention                                |
 | `freed`       | expired values and windows no longer take memory                                                  |
 | `members`     | running nodes see each other alive, have reaped the rest, and are in sync if none is missing      |
@@ -63,6 +64,7 @@ from gossip_grpc.lab.sim.checkers.replication import (
 from gossip_grpc.lab.sim.checkers.services import check_services
 from gossip_grpc.lab.sim.checkers.truth import GroundTruth
 from gossip_grpc.lab.sim.checkers.values import check_ghosts, check_leases, check_owners, check_sets, check_touches
+from gossip_grpc.lab.sim.stops.checks import check_outages
 from gossip_grpc.lab.sim.world import World
 
 Check = Callable[[World, GroundTruth], Iterator[str]]
@@ -96,6 +98,7 @@ _AT_THE_END: dict[str, Check] = {
         check_once,
         check_owners,
         check_touches,
+        check_outages,
         check_oblivion,
         check_freed,
         check_members,

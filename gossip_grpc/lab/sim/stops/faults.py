@@ -1,0 +1,12 @@
+"""Planted faults in the rules for stopped members. ../faults.py explains planting."""
+
+from gossip_grpc.core.members.membership import Membership
+from gossip_grpc.lab.planting import Patch
+
+
+def stopped_members_cannot_write() -> list[Patch]:
+    """A node purges early while a member is stopped, although that may have restarted beyond a partition."""
+    return [(Membership, "away_members", Membership.unreached_members)]
+
+
+PLANTS = (stopped_members_cannot_write,)
