@@ -41,7 +41,7 @@ _NOT = re.compile(rf"not{_SPACE}++(?!in{_SPACE})")  # in `not in Tags`, the word
 _OPEN, _CLOSE = re.compile(rf"\({_SPACE}*"), re.compile(rf"{_SPACE}*\)")
 _START, _END = re.compile(rf"{_SPACE}*"), re.compile(rf"{_SPACE}*\Z")
 
-_ESCAPE = re.compile(rb"\\(?:[abfnrtv\\]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}))|(\\)")
+_ESCAPE = re.compile(rb"\\(?:[abfnrtv\\]|x[0-9a-fA-F]{2}|[0-3][0-7]{2}|(u[0-9a-fA-F]{4}|U[0-9a-fA-F]{8}))?")
 _INTEGER = re.compile(r"[+-]?(?:(0[0-7]{1,22})|0[xX][0-9a-fA-F]{1,16}|0|[1-9][0-9]{0,18})")
 _BOOLEANS = dict.fromkeys(("1", "t", "T", "true", "TRUE", "True"), True)
 _BOOLEANS |= dict.fromkeys(("0", "f", "F", "false", "FALSE", "False"), False)
@@ -218,8 +218,7 @@ def _unquote(literal: str) -> str:
 
 
 def _unescape(escape: re.Match[bytes]) -> bytes:
-    if escape[2]:
-        raise UnicodeError
+    """A backslash that starts no escape raises UnicodeError, as does a number that is no character."""
     return escape[0].decode("unicode_escape").encode("utf-8" if escape[1] else "latin-1")
 
 
