@@ -3,8 +3,9 @@
 A call reserves room *before* it builds a large response, and keeps it until the response has left the process. A call
 that finds no room builds nothing and waits, so waiting is free. Room is taken while
 
-    used by the node + used by the call's lane + HEADROOM_FACTOR * size <= MAX_RESPONSE_BYTES
+    used by the node + used by the call's lane + HEADROOM_FACTOR * size <= limit
 
+The limit is `MAX_RESPONSE_BYTES`, or what the node's memory budget has left for responses.
 A *lane* has one client's calls of one method on one connection. So a lane gets at most half, and large responses leave
 room for smaller ones. Streams leave `UNARY_SHARE` besides, because other calls have short deadlines. Waiting clients
 take turns. If none of them has got room for a while, slow readers lose theirs.
@@ -19,8 +20,13 @@ from collections.abc import Callable, Hashable
 from contextvars import ContextVar
 from typing import Any
 
+from gossip_grpc.node.memory_budget import MemoryBudget, Use
+
 MAX_RESPONSE_BYTES = 64 << 20
-"""The encoded bytes of all unread responses."""
+"""The most encoded bytes of all unread responses. More would only wait longer for the network."""
+
+RESPONSE_COPIES = 3
+"""The multiple of its size that a response takes, with the copies that encoding and TLS make."""
 
 FREE_RESPONSE_BYTES = 4 << 10
 """A response up to this size needs no room. It counts as part of its call, which takes several times as much."""
@@ -45,14 +51,18 @@ class ResponseBudget:
 
     Args:
         drop_reader: ends the call of a caller at a peer, and frees its unsent response of some size.
+        memory: the budget from which the responses draw.
 
     Attributes:
         used: the reserved bytes.
         encoded_bytes: the bytes of the encodings that streams share.
     """
 
-    def __init__(self, drop_reader: Callable[[Any, str, int], None]) -> None:
+    def __init__(self, drop_reader: Callable[[Any, str, int], None], memory: MemoryBudget | None = None) -> None:
         self.used = self.encoded_bytes = 0
+        self._memory = memory or MemoryBudget()
+        self._memory.caches.append(self._scale_encodings)
+        self._max_encoded_bytes = MAX_ENCODED_BYTES
         self.unread: dict[Reservation, float] = {}  # since when, oldest first
         self.sharers: dict[int, dict[Reservation, None]] = {}  # by the identity of their bytes; the first one pays
         self._drop_reader = drop_reader
@@ -62,17 +72,24 @@ class ResponseBudget:
         self._timer: asyncio.TimerHandle | None = None
         self._has_granted = False
 
+    @property
+    def limit(self) -> int:
+        """The encoded bytes that unread responses may have now."""
+        return min(MAX_RESPONSE_BYTES, self.used + self._memory.find_room(Use.RESPONSES) // RESPONSE_COPIES)
+
     def has_room(self, call: Reservation, size: int) -> bool:
         """Whether a call may take `size` more bytes. For 0, whether it may start although it cannot wait later."""
+        limit = self.limit
         if not size:
-            return 2 * self._lanes[call.lane] <= MAX_RESPONSE_BYTES
-        headroom = min(HEADROOM_FACTOR * size, MAX_RESPONSE_BYTES // 2)
+            return 2 * self._lanes[call.lane] <= limit
+        headroom = min(HEADROOM_FACTOR * size, limit // 2)
         share = 1 - UNARY_SHARE if call.is_stream else 1
-        return self.used + self._lanes[call.lane] + headroom <= MAX_RESPONSE_BYTES * share
+        return self.used + self._lanes[call.lane] + headroom <= limit * share
 
     def add_bytes(self, lane: Hashable, size: int) -> None:
         """Count bytes whether or not there is room, or release them with a negative size."""
         self.used += size
+        self._memory.add_bytes(Use.RESPONSES, RESPONSE_COPIES * size)
         if total := self._lanes[lane] + size:
             self._lanes[lane] = total
         else:
@@ -90,9 +107,17 @@ class ResponseBudget:
         if len(data := encode(message)) >= MIN_ENCODED_BYTES:
             self._encodings[key] = message, data
             self.encoded_bytes += len(data)
-            while self.encoded_bytes > MAX_ENCODED_BYTES:
-                self.encoded_bytes -= len(self._encodings.popitem(last=False)[1][1])
+            self._trim_encodings()
         return data
+
+    def _scale_encodings(self, fraction: float) -> None:
+        self._max_encoded_bytes = int(fraction * MAX_ENCODED_BYTES)
+        self._trim_encodings()
+
+    def _trim_encodings(self) -> None:
+        """The newest one stays, because the other watchers of its change are about to need it."""
+        while self.encoded_bytes > self._max_encoded_bytes and len(self._encodings) > 1:
+            self.encoded_bytes -= len(self._encodings.popitem(last=False)[1][1])
 
     async def wait_for_turn(self, waiter: Reservation) -> None:
         """Wait until the budget has called `waiter.take_wanted`."""

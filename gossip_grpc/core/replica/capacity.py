@@ -3,16 +3,20 @@
 | limit | counts | protects |
 | --- | --- | --- |
 | `max_records` | records, and the bytes of large values | this node |
-| the running members' smallest `max_data_bytes` | the estimate of usage.py | all members, which hold the same data |
+| `max_data_bytes` | the estimate of usage.py | this node |
 | the memory limit of the process | what the operating system reports | this node, if the estimate is too low |
 
 A write that adds nothing always fits, and so does a delete: its tombstone yields to live data (cleanup/eviction.py).
 What keeps a cluster working has a *reserve*, which it may use even if other data has filled the store.
+
+No limit applies to what peers send, because all members hold the same data. Nor does a member's limit restrict the
+others, or one small worker could stop the cluster. So a member that is too small for the data stops instead.
 """
 
 from collections.abc import Callable, Hashable, Sequence
 from typing import Any, NamedTuple
 
+from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.model.limits import EVENT_RESERVE, LOCK_RESERVE, SERVICE_RESERVE, WINDOW_ALLOWANCE, Limits
 from gossip_grpc.core.model.records import Deletion, Kind, Record, value_bytes_of
 from gossip_grpc.core.replica.store import Store
@@ -30,6 +34,9 @@ SOFT_SHARE, HARD_SHARE = 0.85, 0.95
 
 The allocator keeps much of the memory of deleted data, so a process can look full and yet have room.
 """
+
+OVERFLOW = 1.1
+"""The multiple of a byte limit that the data may reach by accident, as when several nodes accept the last writes."""
 
 _USUAL_RECORD_BYTES = 2_048
 """More than most records take besides their values. Closer to a limit than that, a write is estimated exactly."""
@@ -54,18 +61,18 @@ class Capacity:
     """The limits of one store.
 
     Attributes:
-        data_limit: the smallest `max_data_bytes` of the running members.
-        limiting_member: the other member that has this limit; empty if it is this node's own.
+        data_limit: the node's `max_data_bytes`.
         max_bytes: that limit, or less if the process is short of memory.
         memory: the last measurement.
+        overflow: why the node must stop rather than take more of its cluster's data; empty while it need not.
     """
 
     def __init__(self, store: Store, limits: Limits) -> None:
         self.memory = ProcessMemory(0, 2**63)
         self._read_memory: Callable[[], ProcessMemory] = lambda: self.memory
         self.max_records = limits.max_records
-        self.data_limit = self.max_bytes = self._own_limit = limits.max_data_bytes
-        self.limiting_member = ""
+        self.data_limit = self.max_bytes = limits.max_data_bytes
+        self.overflow = ""
         self._store = store
         self._record_reserves = {
             DataType.SERVICES: SERVICE_RESERVE,
@@ -73,6 +80,7 @@ class Capacity:
             DataType.EVENTS: int(EVENT_RESERVE * limits.max_records),
         }
         self._fitted_bytes = store.usage.memory_bytes  # the most data that the process has held with room to spare
+        self._loaded_bytes = store.usage.memory_bytes
         self._measured_bytes = 0  # the data at the last measurement
         self._trusted_bytes = 0  # up to this much data, the last measurement is good enough
 
@@ -92,12 +100,40 @@ class Capacity:
         self._read_memory = read_memory
         self._measure_memory()
 
+    def resize(self, data_limit: int) -> None:
+        """Follow a change of the process's memory limit."""
+        self.data_limit = data_limit
+        self._fitted_bytes = min(self._fitted_bytes, self._store.usage.memory_bytes)
+        self._measure_memory()
+
     def update(self) -> None:
-        """Follow the members' limits and the process's memory. An idle node with enough room measures nothing."""
-        store, before = self._store, self.data_limit
-        self.data_limit, self.limiting_member = store.marks.find_smallest_limit(self._own_limit, store.leases.down)
-        if self.data_limit != before or store.usage.memory_bytes != self._measured_bytes or self.is_short_of_memory:
+        """Follow the process's memory. An idle node with enough room measures nothing."""
+        if self._store.usage.memory_bytes != self._measured_bytes or self.is_short_of_memory:
             self._measure_memory()
+            self.check_overflow(is_joining=False)
+
+    def check_overflow(self, *, is_joining: bool) -> None:
+        """Set `overflow` if this node is too small for the data that its peers have sent.
+
+        A node that is as large as the others always stays, so that a full cluster can restart. A smaller one refuses a
+        first sync that outgrows its limit. Later it stays until its process is about to run out of memory.
+        """
+        store = self._store
+        if (data := store.usage.memory_bytes) <= OVERFLOW * self.data_limit:
+            return
+        members = ((member_of(one).max_data_bytes, name) for name, one in store.members().items())
+        largest, name = max((one for one in members if one[1] != store.origin.node_id), default=(0, ""))
+        if largest <= OVERFLOW * self.data_limit:
+            return
+        self._measure_memory()
+        is_exhausted = self.memory.used >= HARD_SHARE * self.memory.limit
+        if not (is_exhausted or (is_joining and data > OVERFLOW * self._loaded_bytes)):
+            return
+        self.overflow = (
+            f"this node is too small for the cluster's data, which takes at least {data / 2**20:,.1f} MiB: its "
+            f"max_data_bytes is {self.data_limit / 2**20:,.1f} MiB, and that of the member {name} is "
+            f"{largest / 2**20:,.1f} MiB; give it as much memory as the others, or use a client instead of a node"
+        )
 
     def _measure_memory(self) -> None:
         self.memory = used, limit = self._read_memory()
@@ -180,5 +216,4 @@ class Capacity:
         if self.max_bytes < self.data_limit:
             used, limit = self.memory
             return f"{data}, and its process uses {used / 2**20:,.0f} of the {limit / 2**20:,.0f} MiB that it may use"
-        owner = f" at the member {self.limiting_member}, which must hold it too" if self.limiting_member else ""
-        return f"{data}, and max_data_bytes is {self.data_limit / 2**20:,.1f} MiB{owner}"
+        return f"{data}, and max_data_bytes is {self.data_limit / 2**20:,.1f} MiB"

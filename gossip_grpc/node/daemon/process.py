@@ -120,6 +120,8 @@ class Process:
             self._until_ready.close()
             await background.stop()
             self._supervisor.close()
+        if node.is_too_small:
+            return Exit.CONFIGURATION
         return Exit.STOPPED if node.failure is None else Exit.SUPERSEDED
 
     def _on_signal(self, number: signal.Signals) -> None:
@@ -127,6 +129,8 @@ class Process:
         if number in USER_SIGNALS:
             self._log.info("signal ignored", signal=number.name)
         elif number in STOP_SIGNALS:
+            if number is signal.SIGINT and self._node.health().started:  # the systemd unit's RestartKillSignal
+                self._node.engine.announce_restart()
             self._node.request_stop(number.name)
         elif self._terminal and not has_terminal():
             self._node.request_stop("its terminal was closed")

@@ -22,7 +22,7 @@ from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason, Re
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.node.calls.caller import Caller
 from gossip_grpc.node.calls.stream_checks import StreamCheck, StreamChecker
-from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, MAX_RESPONSE_BYTES, NoRoomError, Reservation
+from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, NoRoomError, Reservation
 from gossip_grpc.node.server.access.stream_limit import StreamLimit
 from gossip_grpc.process.config.rules import format_value
 from gossip_grpc.process.runtime.logs import get_logger
@@ -33,6 +33,15 @@ MAX_DATA_REQUEST_BYTES = 8 << 20
 
 MAX_QUERY_REQUEST_BYTES = 1 << 20
 """Largest request that carries no data. No valid one is larger, and decoding a million fields stalls the node."""
+
+_ESSENTIAL_METHODS = frozenset(
+    {
+        *("Check", "GetStatus"),
+        *("Delete", "DeleteMany", "Remove", "Deregister", "DeregisterScoped", "Unlock", "Leave"),
+        *("Heartbeat", "Lock", "Register", "Touch"),
+    }
+)
+"""Probes, deletes, releases and renewals, in any service. They have room in the memory budget when others have none."""
 
 type Request = bytes | Message
 """A request as bytes or as a message."""
@@ -70,6 +79,8 @@ class RpcMethod:
         is_read: whether the handler may run twice for one call.
         is_paged: whether it returns a page of a listing.
         can_conflict: whether its response may have a `conflict` with a large value, in which case it may too.
+        is_essential: whether it is a probe, a delete, a release or a renewal.
+        can_wait: whether its request may ask the node to wait, as for a lock.
     """
 
     name: str
@@ -83,11 +94,23 @@ class RpcMethod:
     is_read: bool = False
     is_paged: bool = False
     can_conflict: bool = False
+    is_essential: bool = False
+    can_wait: bool = False
 
     @property
     def is_unary(self) -> bool:
         """Whether it has one request and one response."""
         return not (self.client_streaming or self.server_streaming)
+
+    def has_wait(self, request: Request) -> bool:
+        """Whether a request, which may still be encoded, asks the node to wait."""
+        if not self.can_wait:
+            return False
+        try:
+            message: Any = self.request.FromString(request) if isinstance(request, bytes) else request
+        except DecodeError:
+            return False
+        return bool(message.HasField("wait"))
 
 
 type Authorize = Callable[[RpcMethod, Any, Caller], None]
@@ -129,6 +152,7 @@ class MethodTable:
         calls: the number of calls, by method name.
         failures: the number of failed calls, by reason.
         unary_names: the names of the methods that have one request and one response.
+        essential_names, waiting_names: those of the methods with `is_essential`, and with `can_wait`.
     """
 
     def __init__(
@@ -162,6 +186,8 @@ class MethodTable:
             for method in (_build_method(each, servicer, traced) for each in service.methods)
         }
         self.unary_names = frozenset(method.name for method in self if method.is_unary)
+        self.essential_names = frozenset(method.name for method in self if method.is_essential)
+        self.waiting_names = frozenset(method.name for method in self if method.can_wait)
 
     def add_service_alias(self, service: str, name: str) -> None:
         """Serve a service under a second name."""
@@ -257,7 +283,7 @@ class MethodTable:
         """
         caller, method = reservation.caller, self.find(name)
         if not (method.is_read or method.can_conflict):
-            if 2 * reservation.budget.used > MAX_RESPONSE_BYTES:
+            if (budget := reservation.budget).used and 2 * budget.used > budget.limit:
                 await reservation.wait_for_room()
             return encode(await self.handle_unary(name, request, caller))
         while True:
@@ -375,6 +401,8 @@ def _build_method(descriptor: MethodDescriptor, servicer: object, traced: Traced
         is_read=rule.retry == common_pb2.RETRY_READ_ONLY and not descriptor.client_streaming,
         is_paged="page_size" in descriptor.input_type.fields_by_name,
         can_conflict="conflict" in descriptor.output_type.fields_by_name,
+        is_essential=descriptor.name in _ESSENTIAL_METHODS,
+        can_wait="wait" in descriptor.input_type.fields_by_name,
     )
 
 

@@ -7,6 +7,7 @@ other tasks regularly, however much data the node has.
 
 import asyncio
 import contextlib
+import time
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator, Sequence
 from functools import partial
 from pathlib import Path
@@ -14,7 +15,6 @@ from typing import Any
 
 from google.protobuf.message import Message
 
-from gossip_grpc.common.platforms.process_data import MemoryLimits
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.model.changes import Update
 from gossip_grpc.core.model.records import Dot
@@ -34,6 +34,7 @@ from gossip_grpc.node.copies.unconfirmed import UnconfirmedWrites
 from gossip_grpc.node.copies.waits import CopyWaits
 from gossip_grpc.node.fleet.heartbeats import ClientHeartbeats
 from gossip_grpc.node.fleet.sync_preference import SyncPreference
+from gossip_grpc.node.memory_budget import MemoryBudget, Use
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.queries.asking import NodeQueries
 from gossip_grpc.node.server.access.audit import AuditLog
@@ -43,6 +44,7 @@ from gossip_grpc.node.server.diagnostics.memory import MemoryAccount
 from gossip_grpc.node.server.diagnostics.saturation import SaturationMonitor
 from gossip_grpc.node.server.diagnostics.vitals import Vitals
 from gossip_grpc.node.server.fairness.clients import ClientTable
+from gossip_grpc.node.server.fairness.slow_readers import KEPT_SHARE, MAX_UNREAD_BYTES, kept_calls
 from gossip_grpc.node.storage.backups import write_snapshot
 from gossip_grpc.node.storage.journal import Journal
 from gossip_grpc.node.storage.writer import Storage
@@ -52,6 +54,7 @@ from gossip_grpc.node.watch.member_view import MemberEvents
 from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.wire import common
 from gossip_grpc.process.config import Config
+from gossip_grpc.process.runtime.logs import get_logger
 
 
 class RunningNode:
@@ -59,6 +62,7 @@ class RunningNode:
 
     Args:
         config: the configuration, with the advertised peer address.
+        budget: the memory for calls.
         sessions: makes calls wait for the writes of their sessions.
         keys: the change log for watchers of keys and events.
         members: the change log for watchers of members.
@@ -81,6 +85,7 @@ class RunningNode:
         self,
         config: Config,
         *,
+        budget: MemoryBudget,
         driver: Driver,
         storage: Storage | None,
         sessions: SessionWaits,
@@ -118,8 +123,8 @@ class RunningNode:
         self.backed_up_at = 0.0
         self.author: Caller | Author | None = None
         self.memory = MemoryAccount(driver, storage, watchers)
-        memory_limits = MemoryLimits()
-        self.engine.writes.capacity.watch_process(lambda: ProcessMemory(*memory_limits.measure_tightest()))
+        self.budget = budget
+        self.engine.writes.capacity.watch_process(lambda: ProcessMemory(*budget.limits.measure_tightest()))
         self.queries = NodeQueries(driver)
         copy_requests = CopyRequests(driver, storage, sessions, self.queries)
         self.copies = CopyWaits(driver, storage, copy_requests)
@@ -132,15 +137,26 @@ class RunningNode:
         self.guard = AccessGuard(
             certificates.access, certificates.clients, AuditLog(config.node_id), config.max_connection_age
         )
-        self.clients = ClientTable(self.guard)
-        budget = self.clients.responses
-        self.memory.add_part("responses", lambda: budget.used + 2 * budget.encoded_bytes)
+        self.clients = ClientTable(self.guard, budget)
+        responses = self.clients.responses
+        self.memory.add_part("responses", lambda: responses.used + 2 * responses.encoded_bytes)
+        self.memory.add_part("calls", lambda: budget.used - budget.held[Use.RESPONSES] - budget.held[Use.WAITS])
+        budget.caches += [log.scale for log in watchers.logs]
+        kept_calls.max_bytes = min(int(KEPT_SHARE * budget.division.calls), MAX_UNREAD_BYTES)
+        budget.on_resize.append(self._on_resize)
         self.saturation = SaturationMonitor(config.node_id, watchers, self.clients)
         self.vitals = Vitals(driver)
         self.vitals.on_loop_lag.append(lambda _: self.clients.sweep())
+        self.vitals.on_loop_lag.append(lambda _: budget.follow_limit(time.monotonic()))
         self.vitals.on_loop_lag.append(lambda _: self.saturation.take_sample())
         driver.background.run("measuring lateness and clocks", self.vitals.watch_loop_lag)
         driver.background.run("measuring lateness and clocks", self.vitals.watch_clocks)
+
+    def _on_resize(self) -> None:
+        limit, data, calls = self.budget.division
+        self.engine.writes.capacity.resize(data)
+        log = get_logger(node_id=self.config.node_id)
+        log.info("the memory limit has changed", limit_bytes=limit, data_bytes=data, call_bytes=calls)
 
     @property
     def sync_state(self) -> SyncState:

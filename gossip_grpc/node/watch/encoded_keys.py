@@ -33,6 +33,7 @@ class EncodedKeyCache:
 
     def __init__(self) -> None:
         self.memory_bytes = 0
+        self._max_bytes = MAX_CACHE_BYTES
         self._messages: OrderedDict[tuple[Hashable, str], _CachedMessage] = OrderedDict()  # least recently used first
 
     def find_message(self, scope: Hashable, records: list[Record]) -> Any:
@@ -49,11 +50,19 @@ class EncodedKeyCache:
         name = (scope, records[0].slot)
         if (outdated := self._messages.pop(name, None)) is not None:
             self.memory_bytes -= outdated.size
-        if (size := _estimate_memory(records)) > MAX_CACHE_BYTES // 2:
+        if (size := _estimate_memory(records)) > self._max_bytes // 2:
             return
         self._messages[name] = _CachedMessage(records, message, size)
         self.memory_bytes += size
-        while self.memory_bytes > MAX_CACHE_BYTES:
+        self._trim()
+
+    def scale(self, fraction: float) -> None:
+        """Use only a fraction of `MAX_CACHE_BYTES`, because the node is short of memory."""
+        self._max_bytes = int(fraction * MAX_CACHE_BYTES)
+        self._trim()
+
+    def _trim(self) -> None:
+        while self.memory_bytes > self._max_bytes:
             self.memory_bytes -= self._messages.popitem(last=False)[1].size
 
 

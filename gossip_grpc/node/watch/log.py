@@ -68,6 +68,7 @@ class ResponseCache:
 
     def __init__(self) -> None:
         self.size = 0
+        self.max_bytes = MAX_SHARED_BYTES
         self._responses: dict[str, Any] = {}
 
     def get_or_build[T: Keyed, R](self, entry: LogEntry[T], token: str, build: Callable[[LogEntry[T], str], R]) -> R:
@@ -77,7 +78,7 @@ class ResponseCache:
             response = build(entry, token)
             if token:
                 size = entry.size - ENTRY_OVERHEAD_BYTES  # a response copies the key and the values, and not the record
-                if len(self._responses) >= MAX_SHARED_RESPONSES or self.size + size > MAX_SHARED_BYTES:
+                if len(self._responses) >= MAX_SHARED_RESPONSES or self.size + size > self.max_bytes:
                     self._responses, self.size = {}, 0
                 self._responses[token] = response
                 self.size += size
@@ -106,7 +107,7 @@ class WatchLog[T: Keyed]:
         self.size = 0
         self.closed = False
         self._max_entries = most
-        self._max_bytes = most_bytes
+        self._max_bytes = self._full_bytes = most_bytes
         self._entries: dict[int, LogEntry[T]] = {}  # by number, so that a watcher finds its position in O(1)
         self.feeds = Feeds()
         self.waits = Waits()
@@ -126,6 +127,12 @@ class WatchLog[T: Keyed]:
             feed.append(self.number)
             self.waits.wake(feed)
         while len(entries) > self._max_entries or (self.size > self._max_bytes and len(entries) > 1):
+            self._drop_oldest()
+
+    def scale(self, fraction: float) -> None:
+        """Use only a fraction of the log's bytes, because the node is short of memory."""
+        self._max_bytes, self.responses.max_bytes = fraction * self._full_bytes, int(fraction * MAX_SHARED_BYTES)
+        while self.size > self._max_bytes and len(self._entries) > 1:
             self._drop_oldest()
 
     def trim(self, now: float, retained_bytes: int) -> None:

@@ -15,10 +15,10 @@ import time
 from collections.abc import AsyncGenerator, AsyncIterator, Awaitable, Iterable, Iterator, Mapping
 from contextlib import AbstractContextManager
 from dataclasses import replace
+from functools import partial
 from typing import Any
 from urllib.parse import parse_qsl
 
-from google.protobuf.message import DecodeError
 from google.rpc.status_pb2 import Status
 
 from gossip_grpc.common import parsing
@@ -27,13 +27,13 @@ from gossip_grpc.core.model.limits import FairQuota
 from gossip_grpc.errors import LimitError, LocalError, ProtocolError, Reason
 from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
-from gossip_grpc.node.server.access.admission import AdmissionControl
-from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
+from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES
+from gossip_grpc.node.server.fairness.clients import CALL_BYTES, REQUEST_COPIES, Call, ClientTable
 from gossip_grpc.node.server.methods import MAX_DATA_REQUEST_BYTES, MethodTable, RpcMethod, slow_consumer_error
 from gossip_grpc.node.server.transport.handlers import KeepaliveTimer, keepalive_interval_of
 from gossip_grpc.node.server.transport.statuses import RETRY_SECONDS, status_of
 from gossip_grpc.node.web import http
-from gossip_grpc.node.web.connection_limits import ConnectionLimits, MemoryGate, find_connection_limits
+from gossip_grpc.node.web.connection_limits import ConnectionLimits, find_connection_limits
 from gossip_grpc.node.web.http import HttpExchange, TooLargeError
 from gossip_grpc.node.web.requests import UNSUPPORTED_CONDITION, is_condition_name
 from gossip_grpc.node.web.wire_formats import (
@@ -53,6 +53,12 @@ from gossip_grpc.node.web.wire_formats import (
 
 MAX_BODY_BYTES = 2 * MAX_DATA_REQUEST_BYTES
 """The largest message that is read. It exceeds the gRPC limit because JSON is larger than protobuf."""
+
+JSON_COPIES = 8
+"""The multiple of its size that a large JSON body takes. Python keeps text in up to four bytes for each character."""
+
+STREAM_TASK_BYTES = 12 << 10
+"""The memory of the two further tasks of a call that ends when its client disconnects."""
 
 ABANDONED_AFTER = 1.0
 """Seconds in the queue after which a call is dropped if its client has closed the connection. Some clients close their
@@ -115,71 +121,74 @@ class JsonCalls:
     ) -> None:
         self._limits = limits or find_connection_limits()
         self._long_calls = FairQuota(self._limits.long_calls)
-        self._memory = MemoryGate()
         self._requests: dict[HttpExchange, Call] = {}
         self._methods = methods
         self._clients = clients or ClientTable()
-        self._admission = AdmissionControl()
         self._decoding = asyncio.Lock()
 
-    async def serve_in_turns(self, exchange: HttpExchange, route: http.Handler) -> None:
-        """Serve any request in its client's turns of the fair queue."""
+    def set_limits(self, limits: ConnectionLimits) -> None:
+        """Follow a new memory limit."""
+        self._limits, self._long_calls.capacity = limits, limits.long_calls
+
+    async def serve_in_turns(self, exchange: HttpExchange, route: http.Handler, *, is_essential: bool = False) -> None:
+        """Serve any request within the memory budget, and in its client's turns of the fair queue."""
 
         async def serve() -> None:
             await route(exchange)
 
-        if len(self._requests) >= self._limits.requests:
-            advice = f"the node already serves {len(self._requests):,} HTTP requests; nothing was done; retry shortly"
-            await send_error(exchange, LimitError(advice, reason=Reason.QUEUE_LIMIT))
-            return
-        with self._clients.open_call(HttpCaller(exchange), exchange.path) as call, self._count_request(exchange, call):
+        is_essential = is_essential or exchange.path in self._methods.essential_names
+        with self._clients.open_call(HttpCaller(exchange), exchange.path, is_essential=is_essential) as call:
             call.client.calls += 1
+            if len(self._requests) >= self._limits.requests and not is_essential:
+                advice = f"the node already serves {len(self._requests):,} HTTP requests; nothing was done; retry soon"
+                await send_error(exchange, LimitError(advice, reason=Reason.QUEUE_LIMIT))
+                return
             try:
-                call.check_capacity()
+                call.charge.reserve(_estimate_call(exchange))
             except LimitError as error:
                 await self.reject(exchange, error)
-            else:
-                await call.reserve_bytes(CALL_BYTES)
+                return
+            with self._count_request(exchange, call):
                 await call.run(serve())
 
     @contextlib.contextmanager
     def _count_request(self, exchange: HttpExchange, call: Call) -> Iterator[None]:
-        self._requests[exchange], exchange.is_counted = call, True
+        # An essential request beyond the limit must not take the place of a probe.
+        exchange.is_counted = len(self._requests) < self._limits.requests
+        self._requests[exchange], exchange.admit_body = call, partial(_admit_body, exchange, call)
         try:
             yield
         finally:
+            exchange.admit_body = None
             del self._requests[exchange]
 
     @contextlib.contextmanager
-    def admit_long_call(self, exchange: HttpExchange) -> Iterator[None]:
-        """Let a request that has been read keep its connection for a long time.
+    def admit_long_call(self, exchange: HttpExchange, size: int = 0) -> Iterator[None]:
+        """Let a request that has been read keep its connection for a long time, and `size` more bytes than a call.
 
         Raises:
             LimitError: its client has no slot for another long call, or the node has no memory for one.
         """
         client = client_of(HttpCaller(exchange))
-        if not self._memory.has_room(self._long_calls.used + 1):
-            raise LimitError(
-                f"the node is near its memory limit, with {self._long_calls.used:,} streams and waiting calls on its "
-                "HTTP port; use another node, or give this one more memory",
-                reason=Reason.WATCH_LIMIT,
-            )
+        if (call := self._requests.get(exchange)) is not None:
+            call.start_waiting(_estimate_call(exchange) + size)
         if not self._long_calls.try_acquire(client):
             raise LimitError(
                 f"the node already has {self._long_calls.used:,} streams and waiting calls on its HTTP port, and "
-                "keeps the other connections for further clients and for short calls; use another node, or gRPC",
+                "keeps the other connections for further clients and for short calls; use another node or gRPC, or "
+                "raise the node's limits on memory and open files",
                 reason=Reason.WATCH_LIMIT,
             )
-        if (call := self._requests.get(exchange)) is not None:
-            call.set_bytes(0)  # or the client's later calls would wait for room until this one ends
         try:
             yield
         finally:
             self._long_calls.release(client)
 
     def _admit_if_long(self, exchange: HttpExchange, method: RpcMethod, request: Any) -> AbstractContextManager[None]:
-        is_long = method.server_streaming or _has_wait(method, request)
-        return self.admit_long_call(exchange) if is_long else contextlib.nullcontext()
+        if not (method.server_streaming or method.has_wait(request)):
+            return contextlib.nullcontext()
+        size = len(request) if isinstance(request, bytes) else request.ByteSize()
+        return self.admit_long_call(exchange, STREAM_TASK_BYTES + REQUEST_COPIES * size)
 
     async def reject(self, exchange: HttpExchange, error: ProtocolError, *, is_counted: bool = False) -> None:
         """Send the error for a call that is not admitted, after the delay that slows its client down."""
@@ -241,20 +250,24 @@ class JsonCalls:
         self, exchange: HttpExchange, form: WireFormat, method: RpcMethod, caller: HttpCaller
     ) -> None:
         """Serve a unary call without envelopes."""
-        client, name = client_of(caller), self._clients.find_client(caller)
-        with contextlib.closing(Reservation(self._clients.responses, name, caller, method.name)) as reservation:
+        client = self._clients.find_client(caller)
+        with contextlib.closing(Reservation(self._clients.responses, client, caller, method.name)) as reservation:
             try:
                 async with _enforce_deadline(caller):
-                    with await self._admission.acquire_permit(client, name) as turn:
-                        raw = await turn.read_request(read_body(exchange))
-                        request = await self._decode(form, method, raw)
-                        await _check_waiting(caller)
-                        with self._admit_if_long(exchange, method, request):
-                            body = await self._methods.build_response(method.name, request, reservation, form.encode)
+                    request = await self._decode(form, method, await read_body(exchange))
+                    await _check_waiting(caller)
+                    with self._admit_if_long(exchange, method, request):
+                        body = await self._methods.build_response(method.name, request, reservation, form.encode)
             except (ProtocolError, _DeadlineExceededError) as error:
                 await send_error(exchange, error)
             else:
+                del request
+                self._release_body(exchange)
                 await _write_counted(exchange.respond(200, body, [("content-type", form.media)]), body, reservation)
+
+    def _release_body(self, exchange: HttpExchange) -> None:
+        if (call := self._requests.get(exchange)) is not None:
+            call.resize_request(0)
 
     async def _serve_ndjson(
         self, exchange: HttpExchange, form: WireFormat, method: RpcMethod, caller: HttpCaller
@@ -262,8 +275,7 @@ class JsonCalls:
         """Serve a server stream as one JSON object per line, for curl. An error is the last line."""
         try:
             longest = keepalive_interval_of(caller) or KEEPALIVE_INTERVAL
-            with await self._admission.acquire_permit(client_of(caller), self._clients.find_client(caller)) as turn:
-                request = await self._decode(form, method, await turn.read_request(read_body(exchange)))
+            request = await self._decode(form, method, await read_body(exchange))
         except ProtocolError as error:
             await send_error(exchange, error)
             return
@@ -281,7 +293,6 @@ class JsonCalls:
         self, exchange: HttpExchange, form: WireFormat, method: RpcMethod, caller: HttpCaller
     ) -> None:
         """Serve a call whose messages are in envelopes."""
-        client = client_of(caller)
         requests = self._iter_requests(exchange, form, method)
         kind: Any = method.response
         nothing = encode_envelope(form, 0, form.encode(empty(kind)))
@@ -294,12 +305,10 @@ class JsonCalls:
                 keepalive_interval_of(caller) if method.server_streaming else None,
             )
             if method.client_streaming:
-                with self.admit_long_call(exchange):
-                    async with self._admission.admit_stream(client, lasts=method.server_streaming):
-                        await self._send_responses(exchange, stream, method, requests, caller)
+                with self.admit_long_call(exchange, http.UNREAD_BYTES + 2 * SMALL_MESSAGE_BYTES):
+                    await self._send_responses(exchange, stream, method, requests, caller)
                 return
-            with await self._admission.acquire_permit(client, self._clients.find_client(caller)):
-                request = await _single_request(requests)
+            request = await _single_request(requests)
         except ProtocolError as error:
             await send_error(exchange, error)
             return
@@ -386,7 +395,7 @@ class JsonCalls:
 
     async def _iter_requests(self, exchange: HttpExchange, form: WireFormat, method: RpcMethod) -> AsyncIterator[Any]:
         """Yield the messages of an enveloped request body."""
-        buffer = bytearray()
+        buffer, is_admitted = bytearray(), form.base64  # which is admitted as a whole
         pieces = _read_base64_body(exchange) if form.base64 else exchange.iter_body()
         async for piece in pieces:
             buffer += piece
@@ -394,6 +403,9 @@ class JsonCalls:
                 size = int.from_bytes(buffer[1:5], "big")
                 if size > MAX_BODY_BYTES:
                     raise _too_large(size, MAX_BODY_BYTES)
+                if not is_admitted and (size > SMALL_MESSAGE_BYTES or not method.client_streaming):
+                    is_admitted = True
+                    await exchange.make_room(size)
                 if len(buffer) < 5 + size:
                     break
                 if buffer[0] & COMPRESSED_FLAG:
@@ -404,6 +416,11 @@ class JsonCalls:
                 data = bytes(buffer[5 : 5 + size])
                 del buffer[: 5 + size]
                 yield await self._decode(form, method, data)
+                del data
+                if is_admitted and method.client_streaming and not form.base64:
+                    is_admitted = False
+                    self._release_body(exchange)
+                    await exchange.make_room(0)
         if buffer:
             raise LocalError(f"the request ends within a message, after {len(buffer):,} of its bytes")
 
@@ -414,15 +431,15 @@ class _DeadlineExceededError(Exception):
     status = Status(code=4, message="the node did not respond before the caller's deadline")
 
 
-def _has_wait(method: RpcMethod, request: Any) -> bool:
-    """Whether a request, which may still be encoded, asks the node to wait, as for a lock."""
-    if "wait" not in method.request.DESCRIPTOR.fields_by_name:
-        return False
-    try:
-        message: Any = method.request.FromString(request) if isinstance(request, bytes) else request
-    except DecodeError:
-        return False
-    return bool(message.HasField("wait"))
+def _estimate_call(exchange: HttpExchange) -> int:
+    return CALL_BYTES + REQUEST_COPIES * exchange.head_bytes
+
+
+async def _admit_body(exchange: HttpExchange, call: Call, size: int) -> None:
+    form = wire_format_of(exchange)
+    copies = JSON_COPIES if form is not None and form.is_json else REQUEST_COPIES + 1  # its pieces are joined
+    if size:
+        await call.admit_request(size, copies=copies, unread_bytes=http.UNREAD_BYTES)
 
 
 async def _write_counted(writing: Awaitable[None], data: bytes, reservation: Reservation) -> None:

@@ -10,7 +10,7 @@ from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError
 from tests.core.test_eviction import MIB, fill
 from tests.core.test_short_lived import run_until, start
-from tests.support.samples import B, C, lease, member
+from tests.support.samples import B, C, lease, member, register
 
 RESERVED_WRITES = {
     DataType.SERVICES: lambda writes, name: writes.put(f"\0web/{name}", b"", 0.0, node_bound=True),
@@ -46,20 +46,38 @@ def test_a_full_store_renews_and_deletes_but_adds_no_ttl():
     assert engine.writes.apply_batch((), keys, 0.0)
 
 
-def test_the_limit_of_the_smallest_running_member_applies():
+def test_a_small_member_restricts_no_other():
     engine = start(limits=Limits(max_data_bytes=9 * MIB))
-    store, capacity = engine.store, engine.writes.capacity
-    store.merge([member(B, max_data_bytes=MIB), member(C, max_data_bytes=MIB)], 0.0)
-    limits = []
-    for change in (
-        lambda: None,
-        lambda: store.leases.set_down("b", 0.0, down=True),
-        lambda: store.merge([member(C, 2, incarnation=2, max_data_bytes=20 * MIB)], 0.0),
-    ):
-        change()
-        capacity.update()
-        limits.append((capacity.max_bytes, capacity.limiting_member))
-    assert limits == [(MIB, "b"), (MIB, "c"), (9 * MIB, "")]
+    engine.store.merge([member(B, max_data_bytes=MIB)], 0.0)
+    engine.writes.capacity.update()
+    engine.writes.put_many([PutEntry(f"k{number}", bytes(MIB)) for number in range(8)], 0.0)
+    assert engine.writes.capacity.max_bytes == 9 * MIB
+
+
+@pytest.mark.parametrize(
+    ("larger_limit", "is_joining", "used", "must_stop"),
+    [(9 * MIB, True, 1, True), (9 * MIB, False, 1, False), (9 * MIB, False, 99, True), (MIB, True, 99, False)],
+)
+def test_only_a_smaller_member_stops_for_the_data_of_others(larger_limit, is_joining, used, must_stop):
+    engine = start(limits=Limits(max_data_bytes=MIB))
+    capacity = engine.writes.capacity
+    capacity.watch_process(lambda: ProcessMemory(used * MIB, 100 * MIB))
+    engine.store.merge([member(B, max_data_bytes=larger_limit), register("fits", bytes(MIB), C)], 0.0)
+    capacity.check_overflow(is_joining=is_joining)
+    assert not capacity.overflow
+    engine.store.merge([register("more", bytes(MIB), C, 2)], 0.0)
+    capacity.check_overflow(is_joining=True) if is_joining else capacity.update()
+    assert ("that of the member b is 9.0 MiB" in capacity.overflow) == bool(capacity.overflow) == must_stop
+
+
+def test_a_store_follows_a_new_limit():
+    engine = start(limits=Limits(max_data_bytes=MIB))
+    fill(engine)
+    engine.writes.capacity.resize(2 * MIB)
+    engine.writes.put("more", bytes(MIB // 2), 0.0)
+    engine.writes.capacity.resize(MIB)
+    with pytest.raises(LimitError, match=r"max_data_bytes is 1\.0 MiB"):
+        engine.writes.put("even more", "v", 0.0)
 
 
 def test_a_process_near_its_limit_stops_growing_whatever_the_estimate_says_and_reuses_freed_memory():

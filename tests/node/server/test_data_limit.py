@@ -6,8 +6,11 @@ import sys
 import pytest
 
 from gossip_grpc import Node, ResourceExhaustedError
-from gossip_grpc.common.platforms.process_data import read_cgroup_limits
+from gossip_grpc.common.platforms.process_data import MemoryLimits, read_cgroup_limits
 from gossip_grpc.core.replica.capacity import ProcessMemory
+from gossip_grpc.errors import UnavailableError
+from gossip_grpc.node.bare_node import BareNode
+from gossip_grpc.node.memory_budget import NODE_BYTES
 from tests.support.nodes import config, settle, until
 from tests.support.processes import DEADLINE
 
@@ -61,19 +64,36 @@ async def test_a_flood_of_windows_leaves_room_for_other_data():
         assert 20 <= await fill(lambda key: node.kv.put(key, bytes(10_000))) <= 26
 
 
-async def test_the_smallest_limit_of_the_running_members_applies():
+async def test_a_small_member_stops_no_write_of_the_others():
+    async with Node(config("large")) as large, Node(config("small", large, max_data_bytes=LIMIT)) as small:
+        await settle(large, small)
+        await large.kv.put_many({f"k{number}": bytes(LIMIT // 2) for number in range(4)})
+        await settle(large, small)
+        await large.kv.put("more", "v")
+        assert (await large.status()).limits["max_data_bytes"].limit > LIMIT
+        with pytest.raises(ResourceExhaustedError, match=r"max_data_bytes is 1\.0 MiB"):
+            await small.kv.put("own", "v")
+
+
+async def test_a_node_below_the_clusters_data_refuses_to_join_and_says_why():
     async with Node(config("large")) as large:
-        async with Node(config("small", large, max_data_bytes=LIMIT)) as small:
-            await settle(large, small)
-            await until(lambda: large.engine.writes.capacity.data_limit == LIMIT)
-            with pytest.raises(ResourceExhaustedError, match=r"1\.0 MiB at the member small"):
-                await large.kv.put("key", bytes(LIMIT))
-            await large.kv.put("key", bytes(LIMIT - 50_000))
-            status = await large.status()
-            assert status.limits["max_data_bytes"].limit == LIMIT
-            assert any("max_data_bytes of the member small" in problem for problem in status.problems)
-        await until(lambda: large.engine.writes.capacity.data_limit > LIMIT)
-        await large.kv.put("other", bytes(LIMIT))
+        await large.kv.put_many({f"k{number}": bytes(LIMIT // 2) for number in range(20)})
+        async with BareNode(config("small", large, max_data_bytes=LIMIT)) as small:
+            with pytest.raises(UnavailableError, match=r"too small for the cluster's data.* is 1\.0 MiB"):
+                await small.wait_ready()
+        assert small.engine.store.usage.memory_bytes < 4 * LIMIT
+        await large.kv.put("more", "v")
+        await until(lambda: large.engine.view.membership.count_peers()[0] == 0)
+
+
+async def test_a_node_follows_its_resized_container(monkeypatch):
+    limit = 1 << 40
+    monkeypatch.setattr(MemoryLimits, "measure_tightest", lambda limits: (0, limits.smallest))
+    monkeypatch.setattr(MemoryLimits, "smallest", property(lambda _: limit))
+    async with Node(config()) as node:
+        for limit in 256 << 20, 1 << 30:
+            await until(lambda limit=limit: node.running.budget.capacity == limit // 2 - NODE_BYTES)
+            assert (await node.status()).limits["max_data_bytes"].limit == limit // 2
 
 
 async def test_a_full_node_passes_a_lock_on():

@@ -40,7 +40,6 @@ from gossip_grpc.node.conditions import admission
 from gossip_grpc.node.embedding.node import Node
 from gossip_grpc.node.peers.member_calls import OutcomeUnknownError
 from gossip_grpc.node.queries.asking import MAX_ASKED_QUERIES
-from gossip_grpc.node.server.fairness.clients import MAX_QUEUED_BYTES, MAX_WAITING_CALLS
 from gossip_grpc.node.server.transport.statuses import MESSAGE_BYTES, RETRY_SECONDS, STATUS
 from gossip_grpc.node.storage import writer
 from gossip_grpc.node.watch.member_view import MAX_MEMBER_LOG_ENTRIES
@@ -375,7 +374,7 @@ async def _(bench: Bench) -> Told:
 
 @provokes(Reason.QUEUE_LIMIT)
 async def _(bench: Bench) -> Told:
-    with patch.multiple(bench.node.running.clients, open_bytes=MAX_QUEUED_BYTES, waiting_calls=MAX_WAITING_CALLS):
+    with patch.object(bench.node.running.budget, "has_share", return_value=False):
         return await bench.fail("gossip.v1.ClusterService/GetStatus", b"")
 
 

@@ -12,8 +12,9 @@ from gossip_grpc import AsyncClient, Node
 from gossip_grpc.common.platforms.sockets import shut_down_accepted_connections
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node import response_budget
+from gossip_grpc.node.server import running_node
 from gossip_grpc.node.server.access.closing import ConnectionCloser
-from gossip_grpc.node.server.fairness import slow_readers
+from gossip_grpc.node.server.fairness import clients, slow_readers
 from gossip_grpc.node.server.transport import listeners
 from tests.node.server.http2.conftest import engine  # noqa: F401  a fixture
 from tests.node.server.http2.frames import (
@@ -53,8 +54,13 @@ async def test_a_node_stops_although_a_client_has_unread_responses(engine, monke
                 await asyncio.wait_for(node.stop(), DEADLINE)
 
 
+def allow_unread_calls(monkeypatch, engine_name, count):
+    size = slow_readers.GRPCIO_CALL_BYTES if engine_name == "grpcio" else clients.BATCHED_CALL_BYTES
+    monkeypatch.setattr(slow_readers, "MAX_UNREAD_BYTES", count * size)
+
+
 async def test_the_oldest_of_too_many_small_unread_responses_is_dropped(engine, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(slow_readers, "MAX_UNREAD_CALLS", len(STREAMS))
+    allow_unread_calls(monkeypatch, engine, len(STREAMS))
     monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
     async with Node(config()) as node, AsyncClient(node.client_address) as reader:
         await node.kv.put("k", "v")
@@ -73,7 +79,7 @@ async def test_the_oldest_of_too_many_small_unread_responses_is_dropped(engine, 
 
 
 async def test_health_checks_count_towards_the_same_limit(engine, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(slow_readers, "MAX_UNREAD_CALLS", len(STREAMS))
+    allow_unread_calls(monkeypatch, engine, len(STREAMS))
     monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
     async with Node(config()) as node:
         await node.kv.put("k", "v")
@@ -85,8 +91,7 @@ async def test_health_checks_count_towards_the_same_limit(engine, monkeypatch): 
 
 
 async def test_the_oldest_of_too_many_watches_that_ended_unread_is_dropped(engine, monkeypatch):  # noqa: F811
-    monkeypatch.setattr(slow_readers, "MAX_UNREAD_CALLS", 1)
-    monkeypatch.setattr(slow_readers, "MAX_STALLED_STREAMS", 1)
+    allow_unread_calls(monkeypatch, engine, 4 if engine == "grpcio" else 1)  # where a stream counts as four calls
     monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
     monkeypatch.setattr(listeners, "STALLED_STREAM_TIMEOUT", 0.2)
     async with Node(config()) as node:
@@ -105,7 +110,7 @@ async def test_the_oldest_of_too_many_watches_that_ended_unread_is_dropped(engin
 async def test_dropped_readers_at_a_unix_socket_are_disconnected_once_they_hold_too_much(engine, monkeypatch):  # noqa: F811
     monkeypatch.setattr(response_budget, "MAX_RESPONSE_BYTES", 1 << 20)
     monkeypatch.setattr(response_budget, "CONTENDED_PATIENCE", 0.1)
-    monkeypatch.setattr(slow_readers, "MAX_KEPT_BYTES", 1 << 20)
+    monkeypatch.setattr(running_node, "MAX_UNREAD_BYTES", 1 << 20)
     monkeypatch.setattr(listeners, "KEEPALIVE_TIMEOUT", 3600)
 
     @contextlib.asynccontextmanager

@@ -17,7 +17,6 @@ import h11
 import pytest
 
 from gossip_grpc import ConfigError, Node
-from gossip_grpc.node.server.fairness import clients
 from gossip_grpc.node.storage.writer import Storage
 from gossip_grpc.node.web import calls as web_calls
 from gossip_grpc.node.web import connection_limits
@@ -239,7 +238,7 @@ async def start_post(node: Node, method: str, body: bytes = b"{}") -> tuple[asyn
 async def test_slow_clients_make_room_for_others_but_not_those_that_are_being_answered(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:
-    monkeypatch.setattr(web_http, "find_connection_limits", lambda: ConnectionLimits(2, 1, 1))
+    monkeypatch.setattr("gossip_grpc.node.web.port.find_connection_limits", lambda _: ConnectionLimits(2, 1, 1))
     async with Node(config()) as node:
         watching, watcher = await start_post(node, "KeyValueService/Watch")
         assert await watching.readuntil(b"CURRENT")
@@ -249,14 +248,14 @@ async def test_slow_clients_make_room_for_others_but_not_those_that_are_being_an
         assert await slow.read() == b""
         await node.kv.put("k", "v")
         assert await watching.readuntil(b'"k"')
-        assert [(await ask(node.http_address, path)).status for path in ("/metrics", "/readyz")] == [429, 200]
+        paths = "/", "/metrics", "/readyz"
+        assert [(await ask(node.http_address, path)).status for path in paths] == [429, 200, 200]
         for one in (watcher, writer):
             one.close()
 
 
 async def test_long_calls_leave_connections_for_short_ones(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(connection_limits, "current_file_limit", lambda: 28)
-    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", 16 * clients.CALL_BYTES)
     async with Node(config()) as node, asyncio.timeout(DEADLINE):
         await node.wait_ready()
         calls, statuses = [], []

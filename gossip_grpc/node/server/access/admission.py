@@ -1,50 +1,35 @@
-"""Admission control for gRPC and HTTP calls: limits the large requests that each client has in flight.
+"""Admission control for the calls of peers, which draw nothing from the budget of clients, and so always have room.
 
-gRPC buffers a whole message before a handler sees it, however many messages are arriving. A client that sent a thousand
-large requests concurrently could therefore exhaust the node's memory. Instead, a call stays unread until it has a
-permit, and HTTP/2 flow control holds its sender back. A call that will be rejected anyway is never read.
+gRPC buffers a whole message before a handler sees it, however many messages are arriving. So a call stays unread until
+it has a permit, and HTTP/2 flow control holds its sender back. A peer limits its own calls, and never needs all permits
+for long. A call that will be rejected anyway is never read.
 """
 
 import asyncio
 import contextlib
 from collections import Counter, deque
-from collections.abc import AsyncIterator, Awaitable, Hashable
+from collections.abc import AsyncIterator, Awaitable
 from types import TracebackType
 from typing import Self
 
 from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.process.runtime.shared_timeout import SharedTimeout
 
-MAX_PERMITS = 16
-"""Permits per client. A permit covers a request that is being read, or a large request that is being handled."""
-
-MAX_NAMED_POOLS = 3
-"""Clients with the same token or host that may hold permits of their own at once. Further ones share a set of permits.
-
-Otherwise one client that sends slowly would block all others with its token. The number is limited because a client
-chooses its own name.
-"""
+PERMITS_PER_PEER = 16
+"""A permit covers a request that is being read, or a large request that is being handled."""
 
 SMALL_MESSAGE_BYTES = 64 << 10
-"""A request up to this size releases its permit once it has been read."""
+"""A request up to this size counts as part of its call, because HTTP/2 lets a caller send that much unasked."""
 
 MAX_REQUEST_STREAMS, MAX_LONG_LIVED_STREAMS = 32, 24
-"""Maximum number of request streams per client, since each may have a large message in flight, and how many of them may
-be long-lived pipelines.
-
-The other slots are for uploads, which wait for a free one. All applications behind a proxy may count as one client.
-"""
+"""The request streams of a peer, since each may have a large message in flight, and how many of them may last."""
 
 REQUEST_READ_TIMEOUT = 60.0
 """Seconds within which a request must arrive."""
 
 
-type _Pool = tuple[str, Hashable]
-"""The owner of a set of permits: a token or host, and a client's name or None."""
-
-
 class AdmissionControl:
-    """Tracks the permits and request streams of all clients.
+    """Tracks the permits and request streams of all peers.
 
     Attributes:
         read_timeout: the time limit of all requests that are being read.
@@ -52,58 +37,39 @@ class AdmissionControl:
 
     def __init__(self) -> None:
         self.read_timeout = SharedTimeout(REQUEST_READ_TIMEOUT)
-        self._permits: dict[str, dict[Hashable, int]] = {}  # the number taken, by the two parts of a pool
-        self._waiting: dict[_Pool, deque[asyncio.Future[None]]] = {}
+        self._permits: Counter[str] = Counter()
+        self._waiting: dict[str, deque[asyncio.Future[None]]] = {}
         self._streams: Counter[str] = Counter()
         self._stream_ended: dict[str, asyncio.Event] = {}  # by client: set when one of its streams ends
 
-    async def acquire_permit(self, client: str, name: Hashable = None) -> Permit:
-        """Wait for a permit to read one of a client's requests. The caller must release it.
-
-        Args:
-            client: the token or host.
-            name: tells the clients with that token or host apart.
-        """
-        pool, taken = self._find_pool(client, name)
-        if taken < MAX_PERMITS:
-            return self._take_permit(pool, taken)
+    async def acquire_permit(self, peer: str) -> Permit:
+        """Wait for a permit to read one of a peer's requests. The caller must release it."""
+        if self._permits[peer] < PERMITS_PER_PEER:
+            self._permits[peer] += 1
+            return Permit(self, peer)
         woken: asyncio.Future[None] = asyncio.get_running_loop().create_future()
-        self._waiting.setdefault(pool, deque()).append(woken)
+        self._waiting.setdefault(peer, deque()).append(woken)
         try:
             await woken
         except asyncio.CancelledError:
             if woken.done() and not woken.cancelled():
-                self.release_permit(pool)
+                self.release_permit(peer)
             raise
-        return Permit(self, pool)
+        return Permit(self, peer)
 
-    def release_permit(self, pool: _Pool) -> None:
-        """Release a permit, and pass it to the client's next waiting request."""
-        client, name = pool
-        pools, waiting = self._permits[client], self._waiting.get(pool)
+    def release_permit(self, peer: str) -> None:
+        """Release a permit, and pass it to the peer's next waiting request."""
+        waiting = self._waiting.get(peer)
         while waiting:
             woken = waiting.popleft()
             if not waiting:
-                del self._waiting[pool]
+                del self._waiting[peer]
             if not woken.done():
                 woken.set_result(None)
                 return
-        if left := pools.pop(name) - 1:
-            pools[name] = left
-        elif not pools:
-            del self._permits[client]
-
-    def _find_pool(self, client: str, name: Hashable) -> tuple[_Pool, int]:
-        """Return the pool of a client's permits, and the number that are taken."""
-        if (pools := self._permits.get(client)) is None:
-            return (client, name), 0
-        if name not in pools and len(pools) >= MAX_NAMED_POOLS:
-            name = None
-        return (client, name), pools.get(name, 0)
-
-    def _take_permit(self, pool: _Pool, taken: int) -> Permit:
-        self._permits.setdefault(pool[0], {})[pool[1]] = taken + 1
-        return Permit(self, pool)
+        self._permits[peer] -= 1
+        if not self._permits[peer]:
+            del self._permits[peer]
 
     @contextlib.asynccontextmanager
     async def admit_stream(self, client: str, *, lasts: bool) -> AsyncIterator[None]:
@@ -133,11 +99,11 @@ class AdmissionControl:
 class Permit:
     """The permit of one request. As a context manager, it is released on exit."""
 
-    __slots__ = ("_admission", "_pool")
+    __slots__ = ("_admission", "_peer")
 
-    def __init__(self, admission: AdmissionControl, pool: _Pool) -> None:
+    def __init__(self, admission: AdmissionControl, peer: str) -> None:
         self._admission: AdmissionControl | None = admission
-        self._pool = pool
+        self._peer = peer
 
     async def read_request[T: bytes](self, reading: Awaitable[T]) -> T:
         """Read a request, and release the permit if the request is small.
@@ -146,16 +112,7 @@ class Permit:
             LimitError: the request did not arrive in time.
         """
         assert self._admission is not None  # noqa: S101  the permit is held
-        timeout = self._admission.read_timeout
-        task = timeout.start()
-        try:
-            request = await reading
-        finally:
-            if timeout.finish(task):
-                raise LimitError(
-                    f"the request has not arrived within {timeout.seconds:g} s; send less at a time",
-                    reason=Reason.MESSAGE_LIMIT,
-                ) from None
+        request = await read_in_time(reading, self._admission.read_timeout)
         if len(request) <= SMALL_MESSAGE_BYTES:
             self.release()
         return request
@@ -163,7 +120,7 @@ class Permit:
     def release(self) -> None:
         """Release the permit. Further calls do nothing."""
         if self._admission is not None:
-            self._admission.release_permit(self._pool)
+            self._admission.release_permit(self._peer)
             self._admission = None
 
     def __enter__(self) -> Self:
@@ -173,3 +130,19 @@ class Permit:
         self, kind: type[BaseException] | None, error: BaseException | None, traceback: TracebackType | None
     ) -> None:
         self.release()
+
+
+async def read_in_time[T](reading: Awaitable[T], patience: SharedTimeout) -> T:
+    """Await a part of a request, or raise LimitError if it does not arrive in time."""
+    task = patience.start()
+    try:
+        return await reading
+    finally:
+        if patience.finish(task):
+            raise late_request_error(patience.seconds) from None
+
+
+def late_request_error(seconds: float) -> LimitError:
+    return LimitError(
+        f"the request has not arrived within {seconds:g} s; send less at a time", reason=Reason.MESSAGE_LIMIT
+    )

@@ -6,7 +6,6 @@ from gossip_grpc.core.conditions.decider import join_names
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.limits import NEARLY_FULL_RATIO
-from gossip_grpc.core.replica.compatibility import has_retired
 
 
 def list_capacity_problems(engine: Engine) -> Iterator[str]:
@@ -15,8 +14,7 @@ def list_capacity_problems(engine: Engine) -> Iterator[str]:
     if (share := store.weight / capacity.max_records) > NEARLY_FULL_RATIO:
         yield f"{share:.0%} of max_records are in use. At the limit this node rejects new keys."
     if (share := store.usage.memory_bytes / capacity.data_limit) > NEARLY_FULL_RATIO:
-        owner = f" of the member {capacity.limiting_member}" if capacity.limiting_member else ""
-        yield f"{share:.0%} of max_data_bytes{owner} are in use. At the limit this node rejects new keys."
+        yield f"{share:.0%} of max_data_bytes are in use. At the limit this node rejects new keys."
     if capacity.is_short_of_memory:
         used, limit = capacity.memory
         yield f"This node's process uses {used / limit:.0%} of its memory limit, so its data cannot grow further."
@@ -32,6 +30,6 @@ def _list_unprotected_members(engine: Engine) -> list[str]:
     for name in sorted(store.leases.down & store.members().keys()):
         info = engine.view.membership.member_info(name)
         has_missed = info is not None and info.gone_at is not None and info.gone_at < store.garbage.newest_evicted_at
-        if has_missed and not has_retired(member_of(store.members()[name])):
+        if has_missed and not member_of(store.members()[name]).is_final:
             names.append(name)
     return names

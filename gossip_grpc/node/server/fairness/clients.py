@@ -4,13 +4,13 @@ A client is a host, a credential and a name, however many connections it has. So
 turn, and clients behind a multiplexing proxy are told apart by their names. gRPC reports no connection events, so a
 client is forgotten a minute after its last call. This module does not depend on gRPC.
 
-If a client has too much open, this project's libraries get QUEUE_LIMIT, because they then keep their calls to
-themselves for a while. Any other library would pass the error on to its application, so its calls wait unread instead.
+Each call is charged to its lane, its client, and its token or host (memory_budget.py). A call beyond its share is
+refused at once. Only a large request waits, unread, for room (bodies.py).
 """
 
 import asyncio
 import time
-from collections import Counter, deque
+from collections import Counter
 from collections.abc import Awaitable, Coroutine, Iterator
 from contextlib import contextmanager
 from dataclasses import dataclass
@@ -18,31 +18,26 @@ from typing import Any, NamedTuple, Self
 from urllib.parse import unquote
 
 from gossip_grpc.common.client_names import CLIENT, parse_client, printable
-from gossip_grpc.errors import LimitError, ProtocolError, Reason
+from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.node.calls.caller import Caller
+from gossip_grpc.node.memory_budget import Account, MemoryBudget, Use, open_account
 from gossip_grpc.node.response_budget import ResponseBudget
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES
 from gossip_grpc.node.server.access.audit import AuditLog
 from gossip_grpc.node.server.access.callers import forwarded_address
 from gossip_grpc.node.server.access.guard import AccessGuard, Credential
+from gossip_grpc.node.server.fairness.bodies import BodyQueue, Charge
 from gossip_grpc.node.server.fairness.fair_queue import FairQueue, Flow
-from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls
+from gossip_grpc.node.server.fairness.slow_readers import GRPCIO_CALL_BYTES, SlowReaders, UnreadCalls
 
-MAX_QUEUED_BYTES = 256 << 20
-"""A call finds no room if the open calls of its lane, of its client and of the node add up to this many bytes.
+CALL_BYTES, BATCHED_CALL_BYTES = 16 << 10, 8 << 10
+"""Approximate memory of an open call without its request: with a task of its own, and in a batch."""
 
-One lane can therefore fill a third, and one client half, and there is always room for a client that has little open
-(dynamic thresholds: Choudhury and Hahne, 1998). A single connection with its 1,000 calls stays below the limit.
-"""
+WAIT_BYTES = 24 << 10
+"""The same for a watch, or for another call that waits."""
 
-CALL_BYTES = 16 << 10
-"""Approximate memory of an open gRPC or HTTP call, without its request."""
-
-MAX_WAITING_CALLS = 12_000
-"""A call is rejected if this many wait for room, counting those of its own client twice.
-
-Waiting is not free: HTTP/2 lets a client send 64 KiB of each call before the node reads any of it.
-"""
+REQUEST_COPIES = 3
+"""The multiple of its size that a large or lasting request takes: as bytes, as a message, and as Python's values."""
 
 MAX_CLIENTS, MAX_CONNECTIONS = 10_000, 20_000
 """Entries of the table. Further clients share one entry, and older connections are identified again."""
@@ -67,7 +62,6 @@ _REJECTIONS = frozenset(
         *(reason for reason in Reason if reason.endswith("_LIMIT")),
     }
 )
-_LIBRARIES_THAT_BACK_OFF = ("gossip-grpc-python/", "gossip-grpc-go/")
 _IDENTIFYING_METADATA = frozenset({"authorization", CLIENT, "user-agent", "x-forwarded-for"})
 
 
@@ -78,6 +72,11 @@ class Identity(NamedTuple):
     name: str
     library: str
     credential: Credential
+
+    @property
+    def owner(self) -> str:
+        """What the client cannot choose."""
+        return self.credential.name or self.host
 
     def __str__(self) -> str:
         about = [f"at {self.host}" if self.host else "", f"as {self.credential.name}" if self.credential.name else ""]
@@ -100,16 +99,17 @@ class Client:
         address: the address of its newest connection.
         calls: its calls so far, including rejected ones.
         streams: its open response streams.
-        can_back_off: whether its library retries after QUEUE_LIMIT.
+        held: its part of the memory budget.
+        owner: the part of all clients with its credential, or else with its host.
     """
 
-    def __init__(self, identity: Identity, flow: Flow, now: float) -> None:
+    def __init__(self, identity: Identity, flow: Flow, owner: Account, now: float) -> None:
         self.identity = identity
         self.flow = flow
         self.address = ""
         self.first_seen = self.last_seen = now
-        self.can_back_off = identity.library.startswith(_LIBRARIES_THAT_BACK_OFF)
-        self.calls = self.rejections = self.streams = self.open_bytes = self.held_rejections = self.waiting_calls = 0
+        self.held, self.owner = open_account(), owner
+        self.calls = self.rejections = self.streams = self.held_rejections = 0
         self.lanes: dict[tuple[str, str], Lane] = {}  # by peer and method, while they have an open call
         self._older = self._newer = _Totals(now, 0, 0.0)
 
@@ -126,12 +126,12 @@ class Client:
 class Lane:
     """The open calls of one method on one connection."""
 
-    __slots__ = ("calls", "client", "flow", "open_bytes")
+    __slots__ = ("accounts", "calls", "flow")
 
     def __init__(self, client: Client) -> None:
-        self.client = client
         self.flow = Flow(client.flow)
-        self.calls = self.open_bytes = 0
+        self.accounts = open_account(), client.held, client.owner
+        self.calls = 0
 
 
 @dataclass(slots=True)
@@ -141,105 +141,53 @@ class _Connection:
     last_seen: float = 0.0
 
 
-class _Waiter(NamedTuple):
-    call: Call
-    size: int
-    admitted: asyncio.Future[None]
-
-
 class ClientTable:
     """The clients of one node, on all of its ports.
 
     Args:
         guard: identifies credentials; None if there are none.
+        budget: the node's memory for calls.
 
     Attributes:
-        open_bytes: the memory of all open calls, except those that wait for room.
-        waiting_calls: the number of the latter.
+        max_receive_bytes: the largest message of grpcio, which tells the size of a request only once it is read.
     """
 
-    def __init__(self, guard: AccessGuard | None = None) -> None:
+    def __init__(self, guard: AccessGuard | None = None, budget: MemoryBudget | None = None) -> None:
+        self.budget = budget or MemoryBudget()
+        self.max_receive_bytes = 0
         self.queue = FairQueue()
-        self.responses = ResponseBudget(SlowReaders().drop_reader)
-        self.unread = UnreadCalls()
-        self.open_bytes = self.waiting_calls = 0
-        self._waiters: dict[Lane, dict[_Waiter, None]] = {}  # both in the order of their turns
-        self._is_admission_scheduled = False
+        self.bodies = BodyQueue(self.budget)
+        self.responses = ResponseBudget(SlowReaders().drop_reader, self.budget)
+        self.unread = UnreadCalls(self.budget, GRPCIO_CALL_BYTES)
+        self._owners: dict[str, Account] = {}
         self._guard = guard or AccessGuard(None, None, AuditLog(""))
         self._clients: dict[Identity, Client] = {}
         self._connections: dict[int, _Connection] = {}  # by a hash, because metadata can be large and secret
         self._window_start = time.monotonic()
 
-    def open_call(self, caller: Caller, method: str) -> Call:
+    def open_call(self, caller: Caller, method: str, *, is_essential: bool = False) -> Call:
         """Return the place of a call in the queue. Use it as a context manager."""
         connection = self._identify(caller)
-        return Call(self, connection.client, (connection.peer, method))
+        return Call(self, connection.client, (connection.peer, method), is_essential=is_essential)
 
-    def accept_call(self, caller: Caller, method: str) -> Call:
+    def accept_call(self, caller: Caller, method: str, *, is_essential: bool = False) -> Call:
         """Like `open_call`, for a call that gRPC has just delivered."""
         connection = self._identify(caller)
         self.queue.new_calls += 1
         connection.client.calls += 1
-        return Call(self, connection.client, (connection.peer, method))
-
-    def has_room(self, lane: Lane) -> bool:
-        """Whether a new call of a lane may start now."""
-        return lane not in self._waiters and self._is_below_limit(lane)
+        return Call(self, connection.client, (connection.peer, method), is_essential=is_essential)
 
     def can_start_now(self, client: Client, key: tuple[str, str]) -> bool:
         """Whether a call is the only one of its lane, has room, and may skip the queue; see `FairQueue.start_now`."""
-        has_room = key not in client.lanes and client.open_bytes + self.open_bytes < MAX_QUEUED_BYTES
+        has_room = key not in client.lanes and 4 * self.budget.used < self.budget.capacity
         return has_room and self.queue.can_start_now(client.flow)
 
     @contextmanager
     def open_lane(self, client: Client, key: tuple[str, str], request_bytes: int) -> Iterator[Flow]:
         """Count a call that `can_start_now` has admitted, because it has to wait."""
         with Call(self, client, key) as call:
-            call.add_bytes(CALL_BYTES + request_bytes)
+            call.charge.add_bytes(CALL_BYTES + request_bytes)
             yield client.lanes[key].flow
-
-    async def wait_for_room(self, lane: Lane, call: Call, size: int) -> None:
-        """Wait until the lane's earlier calls have started and there is room, and then count `size` for the call."""
-        waiter = _Waiter(call, size, asyncio.get_running_loop().create_future())
-        self._waiters.setdefault(lane, {})[waiter] = None
-        self.waiting_calls += 1
-        lane.client.waiting_calls += 1
-        try:
-            await waiter.admitted
-        finally:
-            self.waiting_calls -= 1
-            lane.client.waiting_calls -= 1
-            self._remove_waiter(lane, waiter)
-
-    def on_bytes_released(self) -> None:
-        """Admit waiting calls soon. A commit ends many calls at once, which need only one pass over the lanes."""
-        if self._waiters and not self._is_admission_scheduled:
-            self._is_admission_scheduled = True
-            # unsupervised: it only completes futures
-            asyncio.get_running_loop().call_soon(self._admit_waiters)
-
-    def _admit_waiters(self) -> None:
-        self._is_admission_scheduled = False
-        lanes = deque(self._waiters)
-        while lanes:
-            if self._is_below_limit(lane := lanes.popleft()):
-                waiter = next(iter(self._waiters[lane]))
-                self._remove_waiter(lane, waiter)
-                if not waiter.admitted.done():  # or its caller has given up
-                    waiter.call.add_bytes(waiter.size)
-                    waiter.admitted.set_result(None)
-                if lane in self._waiters:
-                    self._waiters[lane] = self._waiters.pop(lane)
-                    lanes.append(lane)
-
-    def _remove_waiter(self, lane: Lane, waiter: _Waiter) -> None:
-        if (waiters := self._waiters.get(lane)) is not None:
-            waiters.pop(waiter, None)
-            if not waiters:
-                del self._waiters[lane]
-
-    def _is_below_limit(self, lane: Lane) -> bool:
-        return lane.open_bytes + lane.client.open_bytes + self.open_bytes < MAX_QUEUED_BYTES
 
     def find_client(self, caller: Caller) -> Client:
         """Return a caller's entry, and add it if it is new."""
@@ -258,7 +206,8 @@ class ClientTable:
     def is_busy(self) -> bool:
         """Whether calls are open, or may be on their way."""
         since = time.monotonic() - BUSY_PERIOD
-        return self.open_bytes > 0 or any(each.last_seen >= since for each in self._connections.values())
+        has_calls = self.budget.held[Use.CALLS] > 0 or self.budget.held[Use.ESSENTIAL_CALLS] > 0
+        return has_calls or any(each.last_seen >= since for each in self._connections.values())
 
     def count_connections(self) -> Counter[Client]:
         """Count the connections on which each client has an open or a recent call."""
@@ -281,9 +230,12 @@ class ClientTable:
                 client.start_window(now)
             else:
                 del self._clients[identity]
+        self._owners = {identity.owner: client.owner for identity, client in self._clients.items()}
 
     def _identify(self, caller: Caller) -> _Connection:
         peer, now = caller.peer(), time.monotonic()
+        if now >= self.budget.measure_at:
+            self.budget.measure(now)
         metadata = [value for name, value in caller.invocation_metadata() or () if name in _IDENTIFYING_METADATA]
         key = hash((peer, self._guard.read_version(), *metadata))
         if (connection := self._connections.get(key)) is None:
@@ -307,75 +259,92 @@ class ClientTable:
         if identity not in self._clients and len(self._clients) >= MAX_CLIENTS:
             identity = _OVERFLOW
         if (client := self._clients.get(identity)) is None:
-            client = self._clients[identity] = Client(identity, Flow(self.queue.root), now)
+            owner = self._owners.setdefault(identity.owner, open_account())
+            client = self._clients[identity] = Client(identity, Flow(self.queue.root), owner, now)
         client.address = address
         return client
 
 
 class Call:
-    """One open call, or all calls of a batch. As a context manager, it is closed on exit."""
+    """One open call, or all calls of a batch. As a context manager, it is closed on exit.
 
-    __slots__ = ("_bytes", "_is_stream", "_key", "_lane", "_table", "client")
+    Args:
+        is_essential: whether the call frees room or keeps something alive, and so has room when others have none.
 
-    def __init__(self, table: ClientTable, client: Client, key: tuple[str, str]) -> None:
+    Attributes:
+        charge: the memory of the call, without a large request.
+    """
+
+    __slots__ = ("_body", "_is_stream", "_key", "_lane", "_table", "charge", "client")
+
+    def __init__(self, table: ClientTable, client: Client, key: tuple[str, str], *, is_essential: bool = False) -> None:
         self.client = client
         self._table, self._key = table, key
-        self._lane = client.lanes.get(key) or client.lanes.setdefault(key, Lane(client))
-        self._lane.calls += 1
-        self._bytes = 0
+        self._lane = lane = client.lanes.get(key) or client.lanes.setdefault(key, Lane(client))
+        lane.calls += 1
+        self.charge = Charge(table.budget, Use.ESSENTIAL_CALLS if is_essential else Use.CALLS, lane.accounts)
+        self._body: Charge | None = None
         self._is_stream = False
 
     @property
     def responses(self) -> ResponseBudget:
         return self._table.responses
 
-    def check_capacity(self) -> None:
-        """Raise LimitError if this lane has no room for another call, and the call cannot wait for room either."""
-        client, table = self.client, self._table
-        can_wait = not client.can_back_off and client.waiting_calls + table.waiting_calls < MAX_WAITING_CALLS
-        if not (can_wait or table.has_room(self._lane)):
-            raise LimitError(
-                f"this client has {self.client.open_bytes >> 20} MiB of calls queued at the node; nothing was done; "
-                "make fewer concurrent calls, and retry in a second",
-                reason=Reason.QUEUE_LIMIT,
-            )
+    def open_charge(self, use: Use) -> Charge:
+        """Return a further charge in the call's accounts, which the caller must release."""
+        return Charge(self._table.budget, use, self._lane.accounts)
 
-    async def reserve_bytes(self, size: int) -> None:
-        """Wait until there is room, and count `size` bytes for the call. Call `check_capacity` first."""
-        if self.client.can_back_off or self._table.has_room(self._lane):
-            self.add_bytes(size)
+    async def admit_request(self, size: int, *, copies: int = REQUEST_COPIES, unread_bytes: int = 0) -> None:
+        """Take the memory for a request of `size` bytes before it is read. A large one may have to wait.
+
+        Args:
+            unread_bytes: what the transport buffers meanwhile, unless the call is charged for that already.
+
+        Raises:
+            LimitError: there is no room, and waiting would not help or has no room either.
+        """
+        if size <= SMALL_MESSAGE_BYTES:
+            self.charge.reserve(2 * size)
         else:
-            await self._table.wait_for_room(self._lane, self, size)
+            await self._table.bodies.admit(self._open_body(), copies * size, lambda: self.charge.reserve(unread_bytes))
 
-    def try_reserve(self, size: int) -> bool:
-        """Count `size` bytes for a further call of a batch, unless there is no room."""
-        if has_room := self._table.has_room(self._lane):
-            self.add_bytes(size)
-        return has_room
+    def reserve_idle_read(self, size: int) -> None:
+        """Take the memory for requests that may arrive at any time, or raise LimitError."""
+        self._body = self.open_charge(Use.IDLE_READS)
+        self._body.reserve(size)
 
-    def reserve_request(self) -> Awaitable[None]:
-        """Like `reserve_bytes`, for a gRPC call whose request has not been read yet."""
-        # Waiting calls start in bulk, and must not take the room of other clients once their requests are read.
-        return self.reserve_bytes(CALL_BYTES if self.client.can_back_off else CALL_BYTES + SMALL_MESSAGE_BYTES)
+    def _open_body(self) -> Charge:
+        if self._body is None:
+            self._body = self.open_charge(
+                Use.ESSENTIAL_BODIES if self.charge.use is Use.ESSENTIAL_CALLS else Use.BODIES
+            )
+        return self._body
 
-    def add_bytes(self, size: int) -> None:
-        """Count memory that the call holds, or release it with a negative size."""
-        self._bytes += size
-        self._lane.open_bytes += size
-        self.client.open_bytes += size
-        self._table.open_bytes += size
-        if size < 0:
-            self._table.on_bytes_released()
+    def resize_request(self, size: int) -> None:
+        """Charge for a large request of this size instead, whether or not there is room. 0 ends its charge."""
+        if self._body is not None:
+            self._table.bodies.resize(self._body, REQUEST_COPIES * size)
 
-    def set_bytes(self, size: int) -> None:
-        """Count this much memory for the call, instead of its earlier amount."""
-        self.add_bytes(size - self._bytes)
+    def start_waiting(self, size: int) -> None:
+        """Charge `size` for a call that may last long, instead of all that it has held so far.
+
+        Raises:
+            LimitError: the client has its share of such calls.
+        """
+        self.release()
+        self.charge.use = Use.WAITS
+        self.charge.reserve(size)
 
     def start_stream(self) -> None:
-        """Count the call as a response stream. From here on, the limits on watchers and pipelines bound its memory."""
-        self.set_bytes(0)
+        """Count the call among its client's response streams."""
         self._is_stream = True
         self.client.streams += 1
+
+    def release(self) -> None:
+        """Release all memory of the call."""
+        self.charge.add_bytes(-self.charge.size)
+        if self._body is not None:
+            self._table.bodies.resize(self._body, 0)
 
     def run[T](self, work: Coroutine[Any, Any, T], *, is_stream: bool = False) -> Awaitable[T]:
         """Await `work` in the client's turns; see `FairQueue.run`."""
@@ -384,8 +353,13 @@ class Call:
     async def delay_rejection(self, caller: Caller) -> None:
         """Hold back a rejection, so that a client which retries at once is slowed down.
 
-        Most of a rejected call's cost is inside gRPC, where no step measures it.
+        Most of a rejected call's cost is inside gRPC, where no step measures it. A flood of rejections that has no
+        room to wait is not held back.
         """
+        self.release()
+        if not (charge := self.open_charge(Use.REJECTIONS)).has_share(WAIT_BYTES):
+            return
+        charge.add_bytes(WAIT_BYTES)
         client, remaining = self.client, caller.time_remaining()
         client.held_rejections += 1
         try:
@@ -393,10 +367,11 @@ class Call:
             await asyncio.sleep(delay if remaining is None else min(delay, remaining / 2))
         finally:
             client.held_rejections -= 1
+            charge.add_bytes(-WAIT_BYTES)
 
     def close(self) -> None:
         """Release the call's bytes and its lane."""
-        self.add_bytes(-self._bytes)
+        self.release()
         self.client.streams -= self._is_stream
         self._lane.calls -= 1
         if not self._lane.calls:

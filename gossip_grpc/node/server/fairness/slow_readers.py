@@ -5,19 +5,23 @@ from collections import OrderedDict
 from typing import Any
 from urllib.parse import unquote
 
+from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.server.access.closing import ConnectionCloser, close_unix_connections
 from gossip_grpc.process.runtime.logs import LogRateLimiter, get_logger
 
 LOG_PERIOD, MAX_LOGGED_HOSTS = 60.0, 20
 
-MAX_UNREAD_CALLS = 20_000
-"""More than can be open at once (`MAX_QUEUED_BYTES`), so that one commit which ends them all drops none."""
+UNREAD_SHARE, MAX_UNREAD_BYTES = 0.4, 256 << 20
+"""The share of the memory budget, and the most bytes, for calls that have ended with an unread response.
 
-MAX_STALLED_STREAMS = 2_000
-"""The same for grpcio's streams that have ended behind a blocked response. Each is larger, and has waited long."""
+That is more than one client can have open, so that a commit which ends all its calls drops none.
+"""
 
-MAX_KEPT_BYTES, KEPT_CALL_BYTES = 64 << 20, 32 << 10
-"""The memory of all `KeptCalls`, and that of one without its response."""
+KEPT_SHARE = 0.2
+"""The share of the memory budget for all `KeptCalls`."""
+
+GRPCIO_CALL_BYTES = 32 << 10
+"""The memory of a call in grpcio, without a large response."""
 
 
 class KeptCalls:
@@ -25,18 +29,22 @@ class KeptCalls:
 
     Their connections cannot be told from those of other clients. So they stay until they take too much memory, and
     then all clients of the socket must reconnect.
+
+    Attributes:
+        max_bytes: that limit. The node that serves the socket sets it.
     """
 
     def __init__(self) -> None:
+        self.max_bytes = MAX_UNREAD_BYTES
         self._sizes: dict[Any, int] = {}
         self._total = 0
 
     def add(self, caller: Any, size: int) -> None:
         """Count a call and its unread response until `discard`."""
-        size += KEPT_CALL_BYTES
+        size += GRPCIO_CALL_BYTES
         self._sizes[caller] = self._sizes.get(caller, 0) + size  # a pipeline has several responses
         self._total += size
-        if self._total > MAX_KEPT_BYTES:
+        if self._total > self.max_bytes:
             self._sizes, self._total = {}, 0
             close_unix_connections()
 
@@ -78,12 +86,21 @@ class UnreadCalls:
 
     Small responses take no room in `ResponseBudget`, but each keeps its call in memory. Above the limit, the oldest is
     dropped, since a client that reads has its responses within moments.
+
+    Args:
+        call_bytes: the memory of one call.
     """
 
-    def __init__(self, *, are_streams: bool = False) -> None:
-        self._limit = MAX_STALLED_STREAMS if are_streams else MAX_UNREAD_CALLS
+    def __init__(self, budget: MemoryBudget, call_bytes: int) -> None:
+        self._budget, self._call_bytes = budget, call_bytes
         self._callers: OrderedDict[Any, str] = OrderedDict()  # with their peers
         self._readers = SlowReaders()
+        self._follow_budget()
+        budget.on_resize.append(self._follow_budget)
+        budget.gauges.append(lambda: len(self._callers) * call_bytes)
+
+    def _follow_budget(self) -> None:
+        self._limit = int(min(UNREAD_SHARE * self._budget.division.calls, MAX_UNREAD_BYTES)) // self._call_bytes
 
     def add(self, caller: Any) -> None:
         """Count a call until `discard`."""

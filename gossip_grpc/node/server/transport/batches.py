@@ -9,12 +9,14 @@ import asyncio
 from abc import ABC, abstractmethod
 from collections import deque
 from collections.abc import Awaitable, Callable
+from functools import partial
 from typing import Any, NamedTuple
 
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.node.calls.caller import BatchedCaller
+from gossip_grpc.node.memory_budget import Use
 from gossip_grpc.node.response_budget import Reservation
-from gossip_grpc.node.server.fairness.clients import Call
+from gossip_grpc.node.server.fairness.clients import REQUEST_COPIES, WAIT_BYTES, Call
 from gossip_grpc.node.server.fairness.fair_queue import FairQueue
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.stalls import CATCH_UP_PAUSE, StallDetector
@@ -28,6 +30,7 @@ class BatchedCall(BatchedCaller):
 
     Attributes:
         deadline: in the loop's time; infinite for none.
+        size: the bytes for which its batch is charged.
         task: the task that runs its handler, if any.
         commit: set after its handler, while its response waits for the disk.
         reservation: the room of its response, once it has started. The transport closes it.
@@ -36,6 +39,7 @@ class BatchedCall(BatchedCaller):
     method: str
     request: bytes
     deadline: float
+    size = 0
     task: asyncio.Task[None] | None = None
     commit: _Commit | None = None
     reservation: Reservation | None = None
@@ -117,6 +121,10 @@ class Batch[C: BatchedCall](ABC):
     def expire_call(self, call: C) -> None:
         """End a queued call whose deadline has passed, through `cancel_call`."""
 
+    @abstractmethod
+    def release_call(self, call: C) -> None:
+        """Release the memory that was charged when a call arrived. A second release does nothing."""
+
     def cancel_call(self, call: C) -> None:
         """Drop an open call without a response."""
         if (commit := call.commit) is not None:  # a hung disk must not keep what the caller has given up
@@ -157,6 +165,17 @@ class Batch[C: BatchedCall](ABC):
         except asyncio.CancelledError:
             return  # a cancelled task keeps its traceback, whose frames refer to the task
 
+    async def _build_after_wait(self, call: C, reservation: Reservation) -> bytes:
+        """Handle a call that may wait for long, in which case it is charged like a watch."""
+        charge = self.turn.open_charge(Use.WAITS)
+        if (method := self.methods.find(call.method)).has_wait(call.request):
+            self.release_call(call)
+            self.methods.admit(method, call, partial(charge.reserve, WAIT_BYTES + REQUEST_COPIES * len(call.request)))
+        try:
+            return await self.methods.build_response(call.method, call.request, reservation)
+        finally:
+            charge.add_bytes(-charge.size)
+
     async def _handle_queued_calls(self) -> None:
         queued, task = self.queued, asyncio.current_task()
         self._count_started_worker()
@@ -173,7 +192,11 @@ class Batch[C: BatchedCall](ABC):
                 await backpressure
             call.reservation = Reservation(self.turn.responses, self.turn.client, call, call.method)
             try:
-                response = await self.methods.build_response(call.method, call.request, call.reservation)
+                response = await (
+                    self._build_after_wait(call, call.reservation)
+                    if call.method in self.methods.waiting_names
+                    else self.methods.build_response(call.method, call.request, call.reservation)
+                )
             except ProtocolError as error:
                 if call.task is None:  # the handler has caught its cancellation
                     return

@@ -6,7 +6,9 @@ from typing import Protocol
 import grpc
 
 from gossip_grpc.common.platforms.sockets import BALANCES_SHARED_PORTS
+from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.server.transport.acceptors import Acceptors
+from gossip_grpc.node.server.transport.buffers import fit_grpcio_options
 from gossip_grpc.process.config import Config, addresses
 from gossip_grpc.process.security import ReloadingCredentials
 
@@ -26,8 +28,12 @@ class Listener(Protocol):
     async def stop(self, grace: float | None) -> None: ...
 
 
-def create_client_listener(engine: str, config: Config, options: Sequence[tuple[str, int]]) -> Listener:
+def create_client_listener(
+    engine: str, config: Config, options: Sequence[tuple[str, int]], budget: MemoryBudget | None = None
+) -> Listener:
+    budget = budget or MemoryBudget(config.max_data_bytes)
     if engine == "nghttp2":
-        return Http2Listener(options)
+        return Http2Listener(options, budget)
     can_share_port = BALANCES_SHARED_PORTS and not addresses.is_socket(config.client_listen)
-    return Acceptors(options, config.client_acceptors if can_share_port else 1)
+    count = config.client_acceptors if can_share_port else 1
+    return Acceptors(fit_grpcio_options(options, budget.division, count), count)

@@ -7,7 +7,7 @@ those, for gRPC and for HTTP calls.
 
 import asyncio
 import contextlib
-from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine
+from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Hashable
 from functools import partial
 from typing import Any, Self
 
@@ -18,10 +18,15 @@ from gossip_grpc.common.responses import CLUSTER, MAX_SILENCE, REASON, empty
 from gossip_grpc.core.messages import GossipStats
 from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.node.calls.caller import Caller, client_of
+from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation, ResponseBudget
-from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES, AdmissionControl
-from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
-from gossip_grpc.node.server.fairness.slow_readers import SlowReaders, UnreadCalls, kept_calls
+from gossip_grpc.node.server.access.admission import (
+    SMALL_MESSAGE_BYTES,
+    AdmissionControl,
+    read_in_time,
+)
+from gossip_grpc.node.server.fairness.clients import CALL_BYTES, REQUEST_COPIES, WAIT_BYTES, Call, ClientTable
+from gossip_grpc.node.server.fairness.slow_readers import GRPCIO_CALL_BYTES, SlowReaders, UnreadCalls, kept_calls
 from gossip_grpc.node.server.methods import MethodTable, RpcMethod, serialize, slow_consumer_error
 from gossip_grpc.node.server.transport.statuses import STATUS, status_of
 from gossip_grpc.process.runtime.shared_timeout import SharedTimeout
@@ -33,28 +38,10 @@ KEEPALIVE_SLOTS = 10
 """Keepalives are sent at only this many moments of each interval, because waking up costs more than sending one."""
 
 
-class _PeerCall:
-    """Replaces a `Call` on the listener for peers, whose calls run at once and have no quota."""
+GRPCIO_COPIES = 2
+"""The multiple of its size that a request takes while grpcio reads it."""
 
-    client = check_capacity = None
-
-    async def delay_rejection(self, caller: Caller) -> None: ...
-
-    async def reserve_request(self) -> None: ...
-
-    def set_bytes(self, size: int) -> None: ...
-
-    def start_stream(self) -> None: ...
-
-    def close(self) -> None: ...
-
-    def run[T](self, work: Coroutine[Any, Any, T], *, is_stream: bool) -> Awaitable[T]:
-        return work
-
-
-_PEER_CALL = _PeerCall()
-
-type _Call = Call | _PeerCall
+type _Respond = Callable[[RpcMethod, Any, Any, Hashable], Coroutine[Any, Any, bytes | None]]
 
 
 class Handlers(grpc.GenericRpcHandler):
@@ -89,9 +76,11 @@ class Handlers(grpc.GenericRpcHandler):
         self.clients = clients
         self._cluster = cluster
         self.admission = AdmissionControl()
-        self._budget = clients.responses if clients else ResponseBudget(SlowReaders().drop_reader)
-        self._unread = clients.unread if clients else UnreadCalls()
-        self._stalled = UnreadCalls(are_streams=True)
+        self._max_receive_bytes = clients.max_receive_bytes if clients else 0
+        memory = clients.budget if clients else MemoryBudget()  # so that clients take no room from peers
+        self._budget = clients.responses if clients else ResponseBudget(SlowReaders().drop_reader, memory)
+        self._unread = clients.unread if clients else UnreadCalls(memory, GRPCIO_CALL_BYTES)
+        self._stalled = UnreadCalls(memory, 4 * GRPCIO_CALL_BYTES)  # each has a response, and has waited long
         self._handlers = {method.name: self._build_handler(method) for method in methods}
 
     def service(self, handler_call_details: grpc.HandlerCallDetails) -> grpc.RpcMethodHandler[Any, Any] | None:
@@ -99,40 +88,15 @@ class Handlers(grpc.GenericRpcHandler):
         return self._handlers.get(handler_call_details.method)
 
     def _build_handler(self, method: RpcMethod) -> grpc.RpcMethodHandler[Any, Any]:
-        admission, is_stream = self.admission, not method.is_unary
         respond = self._send_responses if method.server_streaming else self._build_response
+        serve = self._serve_peer if self.clients is None else partial(self._serve_client, self.clients)
 
         async def serve_call(_: object, context: Any) -> bytes | None:
-            """Admit a call, read its request, and run its handler in the client's turns."""
-            call = _PEER_CALL if self.clients is None else self.clients.accept_call(context, method.name)
-            permit = None
             try:
-                try:
-                    self.methods.admit(method, context, call.check_capacity)
-                except ProtocolError:
-                    await call.delay_rejection(context)
-                    raise
-                await call.reserve_request()
-                owner = self.identify_client(context)
-                if method.client_streaming:
-                    async with admission.admit_stream(owner, lasts=method.server_streaming):
-                        request: Any = self._read_requests(context)
-                        return await call.run(respond(method, request, context, call, owner), is_stream=True)
-                # The request is read outside the fair queue, where it would keep a permit for which others may wait.
-                permit = await admission.acquire_permit(owner, call.client)
-                if (request := await permit.read_request(context.read())) is grpc.aio.EOF:
-                    request = self._replace_missing_request(method, context)
-                self._stats.bytes_received += (size := len(request))
-                call.set_bytes(CALL_BYTES + min(size, SMALL_MESSAGE_BYTES))  # the permits bound larger requests
-                return await call.run(respond(method, request, context, call, owner), is_stream=is_stream)
+                return await serve(method, context, respond)
             except ProtocolError as error:
-                failure = _strip_traceback(error)
-            finally:
                 # After an abort, gRPC keeps this frame until the next garbage collection.
-                request = None
-                if permit is not None:
-                    permit.release()
-                call.close()
+                failure = _strip_traceback(error)
             await _abort(context, failure)  # raises
             return None
 
@@ -140,16 +104,106 @@ class Handlers(grpc.GenericRpcHandler):
             return grpc.stream_stream_rpc_method_handler(serve_call)
         return grpc.stream_unary_rpc_method_handler(serve_call)
 
-    def _replace_missing_request(self, method: RpcMethod, caller: Caller) -> bytes:
-        """Return an empty request, unless the call is a write. grpc.aio also reports a cancellation as no request."""
+    async def _serve_peer(self, method: RpcMethod, context: Any, respond: _Respond) -> bytes | None:
+        """Run a peer's call at once."""
+        self.methods.admit(method, context)
+        peer = self.identify_client(context)
+        if method.client_streaming:
+            async with self.admission.admit_stream(peer, lasts=method.server_streaming):
+                return await respond(method, self._read_requests(context), context, peer)
+        with await self.admission.acquire_permit(peer) as permit:
+            request = self._count_request(method, context, await permit.read_request(context.read()))
+            return await respond(method, request, context, peer)
+
+    async def _serve_client(
+        self, clients: ClientTable, method: RpcMethod, context: Any, respond: _Respond
+    ) -> bytes | None:
+        """Admit a client's call, read its request, and run its handler in the client's turns."""
+        is_grpcio = not hasattr(context, "reservation")
+        own_bytes = sum([len(value) for _, value in context.invocation_metadata() or ()]) * REQUEST_COPIES
+        own_bytes += GRPCIO_CALL_BYTES - CALL_BYTES if is_grpcio else 0
+        with clients.accept_call(context, method.name, is_essential=method.is_essential) as call:
+            try:
+                self.methods.admit(method, context, partial(self._reserve_call, method, context, call, own_bytes))
+            except ProtocolError:
+                if not is_grpcio:
+                    context.discard_requests()
+                await call.delay_rejection(context)
+                raise
+            if method.server_streaming:
+                call.start_stream()
+            if not is_grpcio:
+                await asyncio.sleep(0)  # the dispatcher has started this task early, only for the admission
+            if method.client_streaming:
+                request: Any = self._read_admitted_requests(context, call, is_reserved=method.server_streaming)
+            else:
+                try:
+                    request = await self._read_admitted_request(method, context, call, own_bytes)
+                except ProtocolError as error:
+                    self.methods.calls[method.name] += 1
+                    raise self.methods.record_failure(error, context) from None
+            return await call.run(respond(method, request, context, call.client), is_stream=not method.is_unary)
+
+    def _reserve_call(self, method: RpcMethod, context: Any, call: Call, own_bytes: int) -> None:
+        """Charge a new call, with the part of its requests that its client may send unasked."""
+        if not (method.client_streaming and method.server_streaming):
+            is_complete = getattr(context, "is_half_closed", False)
+            call.charge.reserve(CALL_BYTES + own_bytes + (len(context.buffer) if is_complete else SMALL_MESSAGE_BYTES))
+            return
+        call.start_waiting(WAIT_BYTES + own_bytes + SMALL_MESSAGE_BYTES)
+        if not hasattr(context, "peek_size"):
+            call.reserve_idle_read(GRPCIO_COPIES * self._max_receive_bytes)
+
+    async def _read_admitted_request(self, method: RpcMethod, context: Any, call: Call, own_bytes: int) -> bytes:
+        """Read a call's only request. That happens outside the fair queue, so that its room is free again soon."""
+        timeout = self.admission.read_timeout
+        if not hasattr(context, "peek_size"):
+            await call.admit_request(self._max_receive_bytes, copies=GRPCIO_COPIES)
+        elif (size := await read_in_time(context.peek_size(), timeout)) > SMALL_MESSAGE_BYTES:
+            await call.admit_request(size)
+        raw = await read_in_time(context.read(), timeout)
+        if raw is grpc.aio.EOF and method.needs_message:
+            raise _missing_request_error()
+        size = len(request := b"" if raw is grpc.aio.EOF else raw)
+        if method.server_streaming or method.has_wait(request):
+            call.start_waiting(WAIT_BYTES + own_bytes + REQUEST_COPIES * size)
+        else:
+            is_small = size <= SMALL_MESSAGE_BYTES
+            call.resize_request(0 if is_small else size)
+            call.charge.add_bytes(CALL_BYTES + own_bytes + (size if is_small else 0) - call.charge.size)
+        return request
+
+    async def _read_admitted_requests(self, context: Any, call: Call, *, is_reserved: bool) -> AsyncIterator[bytes]:
+        """Yield a client's requests, each of which has room until the next one is read."""
+        is_grpcio = not hasattr(context, "peek_size")
+        is_reserved = is_reserved and is_grpcio
+        while True:
+            if not is_reserved:
+                call.resize_request(0)
+                if is_grpcio:
+                    await call.admit_request(self._max_receive_bytes, copies=GRPCIO_COPIES)
+                elif (size := await context.peek_size()) > SMALL_MESSAGE_BYTES:
+                    await call.admit_request(size)
+            if (raw := await context.read()) is grpc.aio.EOF:
+                return
+            if not is_reserved:
+                call.resize_request(len(raw))
+            yield raw
+            del raw
+
+    def _count_request(self, method: RpcMethod, caller: Caller, raw: Any) -> bytes:
+        """Return a peer's request. An empty one stands for none, unless the call is a write."""
+        if raw is not grpc.aio.EOF:
+            self._stats.bytes_received += len(raw)
+            return raw  # type: ignore[no-any-return]
         if not method.needs_message:
             return b""
         self.methods.calls[method.name] += 1
-        raise self.methods.record_failure(LocalError("the call has no complete request; send one message"), caller)
+        raise self.methods.record_failure(_missing_request_error(), caller)
 
-    def _reserve_for_call(self, method: RpcMethod, context: Any, call: _Call, owner: str) -> Reservation:
+    def _reserve_for_call(self, method: RpcMethod, context: Any, client: Hashable) -> Reservation:
         """Return a reservation that lasts until the call's last response has been sent."""
-        reservation = Reservation(self._budget, call.client or owner, context, method.name)
+        reservation = Reservation(self._budget, client, context, method.name)
         if hasattr(context, "reservation"):
             context.reservation = reservation
         else:
@@ -162,9 +216,9 @@ class Handlers(grpc.GenericRpcHandler):
         self._stalled.discard(context)
         kept_calls.discard(context)
 
-    async def _build_response(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> bytes:
+    async def _build_response(self, method: RpcMethod, request: Any, context: Any, client: Hashable) -> bytes:
         """Return the serialized response of a call that has only one."""
-        reservation = self._reserve_for_call(method, context, call, owner)
+        reservation = self._reserve_for_call(method, context, client)
         data = await self.methods.build_response(method.name, request, reservation)
         if len(data) > FREE_RESPONSE_BYTES:
             reservation.start_write(data)
@@ -173,19 +227,18 @@ class Handlers(grpc.GenericRpcHandler):
         self._stats.bytes_sent += len(data)
         return data
 
-    async def _send_responses(self, method: RpcMethod, request: Any, context: Any, call: _Call, owner: str) -> None:
+    async def _send_responses(self, method: RpcMethod, request: Any, context: Any, client: Hashable) -> None:
         """Send the responses of a stream.
 
         Raises:
             ProtocolError: the handler has failed, or the caller does not read.
         """
         timeout, is_shared = self._write_timeout, hasattr(context, "reservation")
-        (reservation := self._reserve_for_call(method, context, call, owner)).bind_task()
+        (reservation := self._reserve_for_call(method, context, client)).bind_task()
         async with (
             contextlib.aclosing(self.methods.handle_stream(method.name, request, context)) as responses,
             _response_writer(context, method.response, self._cluster, None if is_shared else self._stalled) as write,
         ):
-            call.start_stream()
             async for response in responses:
                 reserved = reservation.reserved  # only then do other streams send the same large message
                 data = self._budget.encode_once(response, None, serialize) if reserved else response.SerializeToString()
@@ -282,6 +335,11 @@ class UnknownMethodHandler(grpc.GenericRpcHandler):
                 await _abort(context, _strip_traceback(error))
 
         return grpc.stream_stream_rpc_method_handler(unknown)
+
+
+def _missing_request_error() -> LocalError:
+    """grpc.aio also reports a cancellation as no request."""
+    return LocalError("the call has no complete request; send one message")
 
 
 def _on_call_done(callback: Callable[[], None]) -> None:

@@ -12,11 +12,13 @@ from collections.abc import AsyncIterator, Awaitable, Iterable, Mapping, Sequenc
 from math import inf
 from typing import Any
 
-from gossip_grpc.errors import LimitError, LocalError, ProtocolError
+from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.node.calls.caller import Caller
+from gossip_grpc.node.memory_budget import Use
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
-from gossip_grpc.node.server.fairness.clients import ClientTable
+from gossip_grpc.node.server.fairness.bodies import Charge
+from gossip_grpc.node.server.fairness.clients import BATCHED_CALL_BYTES, ClientTable
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.batches import Batch, BatchedCall, CommitWaits
 from gossip_grpc.node.server.transport.deadlines import Deadlines
@@ -45,8 +47,7 @@ MAX_STREAM_AGE = 2.0
 """Seconds after which the node asks the client to close a stream.
 
 A proxy that reloads sends GOAWAY, and aborts the remaining streams some seconds later. Most gRPC libraries do not show
-that to a stream. Also, all applications behind a proxy share one address and its stream quota
-(`admission.MAX_REQUEST_STREAMS`), so unused streams should close soon.
+that to a stream. Also, an open stream takes room in the node's memory budget, so unused streams should close soon.
 """
 
 MAX_STREAM_BYTES = 900_000
@@ -58,9 +59,6 @@ This package's clients enforce such a limit themselves.
 
 CALL_OVERHEAD_BYTES = 50
 """Approximate bytes that a call adds to its request and method name."""
-
-OPEN_CALL_BYTES = 2 << 10
-"""Approximate memory of an open call and its task, without its request."""
 
 
 class PipelineServicer(pipeline_pb2_grpc.PipelineServiceServicer):
@@ -117,7 +115,10 @@ class _PipelinedCall(BatchedCall):
 
     Attributes:
         carrier: the stream's caller, which `SlowReaders` ends in its place.
+        charge: counts the call's `size`.
     """
+
+    charge: Charge
 
     def __init__(
         self,
@@ -153,6 +154,7 @@ class _ServerPipeline(Batch[_PipelinedCall]):
     ) -> None:
         super().__init__(methods, clients.queue, clients.open_call(caller, "pipelined"), commits, stalls)
         self._reading = clients.open_call(caller, "reading")
+        self._essential = self.turn.open_charge(Use.ESSENTIAL_CALLS)
         self._caller, self._identity = caller, caller.auth_context()  # grpcio rebuilds it each time
         self._open: dict[int, _PipelinedCall] = {}
         self._deadlines = Deadlines(self._cancel_by_id)
@@ -224,7 +226,6 @@ class _ServerPipeline(Batch[_PipelinedCall]):
         ):
             self._capacity_freed.clear()
             await self._capacity_freed.wait()
-        await self.turn.reserve_bytes(0)  # a stock client does not back off
 
     async def next_response(self) -> pipeline_pb2.PipelineServiceCallResponse | None:
         """Wait for responses, and return them in one message. Returns None once the stream is complete."""
@@ -251,26 +252,13 @@ class _ServerPipeline(Batch[_PipelinedCall]):
         for number in [each for each in self._reservations if each < self._taken_answers]:
             self._reservations.pop(number).close()  # the transport counts the message instead
         self._answer_bytes -= size
-        self.turn.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
         self._capacity_freed.set()
         return response
 
     def _accept_calls(self, messages: Sequence[pipeline_pb2.PipelinedCall]) -> None:
-        client = self.turn.client
-        client.calls += len(messages)
-        try:
-            self.turn.check_capacity()
-        except LimitError as error:
-            client.rejections += len(messages)
-            self.methods.failures[error.reason] += len(messages)
-            status = status_of(error).SerializeToString()
-            self._answers += [(message.id, status, False) for message in messages]
-            self._answer_bytes += len(status) * len(messages)
-            self._changed.set()
-            return
+        self.turn.client.calls += len(messages)
         for message in messages:
             self._enqueue_call(message)
-        self.turn.set_bytes(self._request_bytes + len(self._open) * OPEN_CALL_BYTES)
         self.start_workers()
 
     def _enqueue_call(self, message: pipeline_pb2.PipelinedCall) -> None:
@@ -288,6 +276,13 @@ class _ServerPipeline(Batch[_PipelinedCall]):
         if call.method not in self.methods.unary_names:
             self.fail_call(call, self._explain_wrong_method(call.method))
             return
+        call.charge = charge = self._essential if call.method in self.methods.essential_names else self.turn.charge
+        if not charge.has_share(size := BATCHED_CALL_BYTES + len(call.request)):
+            refusal = charge.budget.explain_refusal(charge.use, self.turn.client.held)
+            self.fail_call(call, self.methods.record_failure(refusal, call))
+            return
+        call.size = size
+        charge.add_bytes(size)
         self.queued.append(call)
         if call.deadline < inf:
             self._deadlines.add(call.name, call.deadline)
@@ -336,7 +331,13 @@ class _ServerPipeline(Batch[_PipelinedCall]):
     def fail_call(self, call: _PipelinedCall, error: ProtocolError) -> None:
         self.finish_call(call, status_of(error).SerializeToString(), succeeded=False)
 
+    def release_call(self, call: _PipelinedCall) -> None:
+        call.charge.add_bytes(-call.size)
+        call.size = 0
+
     def _close_call(self, call: _PipelinedCall) -> None:
+        if call.size:
+            call.charge.add_bytes(-call.size)
         if call.reservation is not None:
             call.reservation.close()
         del self._open[call.name]

@@ -31,6 +31,9 @@ disagree behind a load balancer."""
 MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
 """Seconds before the next read, after a change that has left the result as it was."""
 
+GROUP_BYTES = 8 << 10
+"""The memory of a group and its task, besides that of its queries."""
+
 MAX_WRITES_PER_STEP = 1_024
 """Responses in one iteration of the event loop, which take about 25 ms. Between two steps the clients' next requests
 arrive, and delay the other responses."""
@@ -130,6 +133,7 @@ class _Group:
                 clients.open_call(caller, path) as call,
                 closing(Reservation(clients.responses, call.client, caller, path)) as reservation,
             ):
+                call.start_waiting(GROUP_BYTES)
                 call.start_stream()
                 await call.run(self._follow(reservation), is_stream=True)
         except asyncio.CancelledError:

@@ -15,18 +15,14 @@ from google.rpc.status_pb2 import Status
 
 from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import kv_pb2, pipeline_pb2
-from gossip_grpc.node.server.access.admission import (
-    MAX_NAMED_POOLS,
-    MAX_PERMITS,
-    AdmissionControl,
-)
+from gossip_grpc.node.memory_budget import Use
 from gossip_grpc.node.server.fairness import clients, fair_queue
 from gossip_grpc.node.server.transport.deadlines import CALL_RESOLUTION
 from gossip_grpc.node.server.transport.statuses import reason_of
 from gossip_grpc.node.web import calls, http, wire_formats
 from tests.node.server.test_errors import told_by
 from tests.node.web.test_http import ask
-from tests.support.callers import Caller
+from tests.support.budgets import count_held_bytes, limit_calls
 from tests.support.nodes import config, until
 from tests.support.processes import DEADLINE
 from tests.support.timing import shorten
@@ -106,12 +102,14 @@ async def test_a_request_that_never_arrives_ends_its_call(monkeypatch):
             await channel.stream_stream(KV + "Get")(timeout=DEADLINE).read()
 
 
-async def test_queued_calls_hold_no_permits_that_another_connection_of_the_client_needs(node, channel, monkeypatch):
+async def test_queued_calls_hold_no_room_for_bodies_that_another_connection_of_the_client_needs(
+    node, channel, monkeypatch
+):
     put = PUT.SerializeToString()
     await list_keys(channel, NOISY)
     async with stalled(node, noisy := find(node, "noisy"), monkeypatch):
-        flood = [channel.unary_unary(KV + "Put")(put, metadata=NOISY) for _ in range(2 * MAX_PERMITS)]
-        await until(lambda: noisy.open_bytes == len(flood) * (clients.CALL_BYTES + len(put)))  # so all have been read
+        flood = [channel.unary_unary(KV + "Put")(put, metadata=NOISY) for _ in range(32)]
+        await until(lambda: noisy.calls > len(flood) and not noisy.held[Use.BODIES])
         assert not any(call.done() for call in flood)
     await asyncio.gather(*flood)
 
@@ -227,7 +225,7 @@ async def test_a_grpc_call_whose_caller_has_given_up_is_dropped(node, channel, m
         call.cancel()
         await until(lambda: not noisy.lanes)
     assert await node.kv.get("k", default=None) is None
-    assert node.running.clients.open_bytes == 0
+    assert count_held_bytes(node) == 0
 
 
 async def test_pipelined_calls_take_turns_and_expire_while_they_wait(node, channel, monkeypatch):
@@ -266,81 +264,56 @@ async def test_a_pipeline_worker_gives_way_when_its_slice_is_used(node, channel,
     assert len(seen) >= 10
 
 
-async def test_beyond_the_bound_only_the_flooding_client_is_rejected(node, channel, monkeypatch):
-    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", 30 * clients.CALL_BYTES)
-    await list_keys(channel, NOISY)
-    async with stalled(node, noisy := find(node, "noisy"), monkeypatch):
-        flood = [asyncio.ensure_future(list_keys(channel, NOISY)) for _ in range(15)]
-        await until(lambda: sum(call.done() for call in flood) == 5)
+@pytest.mark.parametrize("flooder", [NOISY, STOCK])
+async def test_beyond_its_share_only_the_flooding_client_is_rejected(node, channel, monkeypatch, flooder):
+    await list_keys(channel, flooder)
+    noisy = node.running.clients.list_busiest()[0]
+    limit_calls(node, 4 << 20)
+    async with stalled(node, noisy, monkeypatch):
+        flood = [asyncio.ensure_future(list_keys(channel, flooder)) for _ in range(200)]
+        await until(lambda: noisy.calls > len(flood))
+        assert 0 < noisy.held[Use.CALLS] < 2 << 20
         await list_keys(channel, GOOD)
     errors = [each for each in await asyncio.gather(*flood, return_exceptions=True) if isinstance(each, Exception)]
-    assert [told_by(error).reason for error in errors] == ["QUEUE_LIMIT"] * 5
-    assert (noisy.rejections, find(node, "good").rejections) == (5, 0)
-    await list_keys(channel, NOISY)
+    assert {told_by(error).reason for error in errors} == {"QUEUE_LIMIT"}
+    assert "of the node's 4 MiB of memory for calls" in errors[0].details()
+    assert (noisy.rejections, find(node, "good").rejections) == (len(errors), 0)
+    await list_keys(channel, flooder)
+    await until(lambda: count_held_bytes(node) == 0)
 
 
-async def test_a_full_queue_rejects_pipelined_and_http_calls(node, channel, monkeypatch):
-    pipeline = await open_pipeline(channel, NOISY)
-    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", 0)
-    await pipeline.write(pipelined_puts(1, 2))
-    answers = pipeline_pb2.PipelineServiceCallResponse.FromString(await pipeline.read()).answers
-    assert [reason_of(Status.FromString(answer.status)) for answer in answers] == ["QUEUE_LIMIT"] * 2
+async def test_a_full_budget_rejects_calls_but_no_deletes(node, channel):
+    pipeline, budget = await open_pipeline(channel, NOISY), node.running.budget
+    for use in Use.CALLS, Use.BODIES, Use.WAITS:
+        budget.add_bytes(use, budget.capacity)
+    delete = kv_pb2.KeyValueServiceDeleteRequest(key="k").SerializeToString()
+    deleting = pipeline_pb2.PipelineServiceCallRequest(calls=[{"id": 3, "method": KV + "Delete", "request": delete}])
+    await pipeline.write(pipelined_puts(1, 2) + deleting.SerializeToString())
+    answers = []
+    while len(answers) < 3:
+        answers += pipeline_pb2.PipelineServiceCallResponse.FromString(await pipeline.read()).answers
+    assert [reason_of(Status.FromString(answer.status)) for answer in answers[:2]] == ["QUEUE_LIMIT"] * 2
+    assert not answers[2].HasField("status")
     answer = await ask(node.http_address, KV + "Put", method="POST", body=PUT_JSON, headers=headers(NOISY))
     assert (answer.status, answer.headers["retry-after"]) == (429, "1")
     assert await node.kv.get("k", default=None) is None
+    await channel.unary_unary(KV + "Delete")(delete, metadata=NOISY, timeout=DEADLINE)
+    answer = await ask(node.http_address, KV + "Delete", method="POST", body=b'{"key": "k"}', headers=headers(NOISY))
+    assert answer.status == 200
 
 
-async def test_calls_of_a_stock_client_wait_for_room_up_to_a_bound_and_delay_no_other_client(
-    node, channel, monkeypatch
-):
-    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", 30 * clients.CALL_BYTES)
-    monkeypatch.setattr(clients, "MAX_WAITING_CALLS", 40)
+async def test_large_requests_wait_unread_for_room_and_delay_no_other_client(node, channel, monkeypatch):
+    large = kv_pb2.KeyValueServicePutRequest(key="k", value={"text": "v" * 1_000_000}).SerializeToString()
     await list_keys(channel, STOCK)
+    node.running.clients.max_receive_bytes = 3 << 20
+    limit_calls(node, 100 << 20)
     async with stalled(node, stock := find(node, "stock"), monkeypatch):
-        flood = []
-        for _ in range(30):  # one at a time, so that each request is read before the next call arrives
-            flood.append(list_keys(channel, STOCK))
-            await until(lambda: stock.calls > len(flood) and stock.open_bytes <= 11 * clients.CALL_BYTES)
-            if stock.waiting_calls == 20:
-                break
-        rejected = list_keys(channel, STOCK)
-        assert (await rejected.trailing_metadata())["gossip-reason"] == "QUEUE_LIMIT"
-        flood.pop().cancel()
-        await until(lambda: stock.waiting_calls == 19)
-        await list_keys(channel, GOOD)
+        flood = [channel.unary_unary(KV + "Put")(large, metadata=STOCK, timeout=DEADLINE) for _ in range(40)]
+        await until(lambda: stock.calls > len(flood) and len(node.running.clients.bodies) >= 20)
+        assert stock.held[Use.BODIES] < 50 << 20
+        await channel.unary_unary(KV + "Put")(large, metadata=GOOD, timeout=DEADLINE)
     await asyncio.gather(*flood)
-    await until(lambda: node.running.clients.open_bytes == node.running.clients.waiting_calls == 0)
-
-
-async def test_waiting_calls_start_only_as_far_as_their_requests_fit(node, channel, monkeypatch):
-    table = node.running.clients
-    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", limit := 3 << 20)
-    request = kv_pb2.KeyValueServicePutRequest(key="k", value={"text": "v" * 60_000}).SerializeToString()
-    await list_keys(channel, STOCK)
-    async with stalled(node, find(node, "stock"), monkeypatch):
-        with table.open_call(Caller(), "filler") as filler:
-            filler.add_bytes(limit)
-            flood = [channel.unary_unary(KV + "Put")(request, metadata=STOCK, timeout=DEADLINE) for _ in range(50)]
-            await until(lambda: table.waiting_calls == 50)
-        await until(lambda: table.waiting_calls < 50)
-        await list_keys(channel, GOOD)
-        peak = table.open_bytes
-    await asyncio.gather(*flood)
-    assert peak < limit / 2
-
-
-async def test_pipelined_and_http_calls_of_a_stock_client_wait_for_room(node, channel):
-    table, pipeline = node.running.clients, await open_pipeline(channel, STOCK)
-    with table.open_call(Caller(), "filler") as filler:
-        filler.add_bytes(clients.MAX_QUEUED_BYTES)
-        await pipeline.write(pipelined_puts(1))
-        posting = asyncio.create_task(
-            ask(node.http_address, KV + "Put", method="POST", body=PUT_JSON, headers=headers(STOCK))
-        )
-        await until(lambda: table.waiting_calls == 2)
-        assert await node.kv.get("k", default=None) is None
-    [answer] = pipeline_pb2.PipelineServiceCallResponse.FromString(await pipeline.read()).answers
-    assert (answer.HasField("status"), (await posting).status) == (False, 200)
+    await until(lambda: count_held_bytes(node) == 0)
 
 
 async def test_concurrent_rejections_are_held_back_but_not_beyond_their_deadlines(tmp_path, monkeypatch):
@@ -356,19 +329,6 @@ async def test_concurrent_rejections_are_held_back_but_not_beyond_their_deadline
             await channel.unary_unary(KV + "List")(b"", metadata=wrong, timeout=2)
         assert caught.value.code() is grpc.StatusCode.UNAUTHENTICATED
         assert not any(call.done() for call in flood)
-
-
-async def test_slow_requests_block_no_other_client_of_a_token_and_names_are_limited():
-    admission = AdmissionControl()
-    for name in range(MAX_NAMED_POOLS + 1):
-        async with asyncio.timeout(DEADLINE):
-            (await admission.acquire_permit("token", name)).release()
-        for _ in range(MAX_PERMITS):
-            await admission.acquire_permit("token", name)
-    waiting = asyncio.ensure_future(admission.acquire_permit("token", "yet another"))
-    await asyncio.sleep(0)
-    assert not waiting.done()
-    waiting.cancel()
 
 
 @pytest.mark.long

@@ -14,6 +14,7 @@ from gossip_grpc.node.server.transport.http2 import dispatch
 from gossip_grpc.node.storage import schema
 from gossip_grpc.node.storage.group_commit import GroupCommit
 from tests.node.server.http2.frames import GET, call, connect, data, headers, message, put, reset
+from tests.support.budgets import count_held_bytes
 from tests.support.nodes import config, failing_disks, until
 from tests.support.processes import DEADLINE
 
@@ -65,7 +66,7 @@ async def test_a_call_that_waits_fails_or_is_cancelled_affects_no_other_of_its_b
     for stream, left in (1, 1), (5, 0):
         client.send(reset(stream))
         await until(lambda left=left: node.sessions.waiting == left)
-    assert node.running.clients.open_bytes == 0
+    assert count_held_bytes(node) == 0
 
 
 @pytest.mark.parametrize(("calls", "lanes"), [(1, 1), (dispatch.MAX_CALLS_TO_SHARE + 1, 2)])
@@ -93,7 +94,7 @@ async def test_a_hung_disk_holds_back_responses_but_keeps_no_abandoned_call(node
         await asyncio.to_thread(is_hung.wait, DEADLINE)
         client.send(reset(3))
         await client.read_outcome(5)
-        await until(lambda: node.running.clients.open_bytes == dispatch.CALL_BYTES + len(put()))
+        await until(lambda: count_held_bytes(node) // dispatch.BATCHED_CALL_BYTES == 1)
         assert client.outcomes == {5: "DEADLINE_EXCEEDED"}
     finally:
         resume.set()

@@ -10,6 +10,7 @@ from gossip_grpc.node.server.fairness import clients, fair_queue
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.http2 import connection, dispatch
 from tests.node.server.http2.frames import GET, KV, call, connect, put, reset
+from tests.support.budgets import count_held_bytes, limit_calls
 from tests.support.nodes import config, until
 
 READ_SECONDS = 0.0002
@@ -74,12 +75,12 @@ async def test_reads_are_batched_once_two_connections_have_called_together(node,
 async def test_a_read_that_waits_runs_once_and_is_counted_until_it_ends(node, client, handled, end):
     client.send(call(1, "Get", WAITING_GET, {"grpc-timeout": "1H" if end == "reset" else "1S"}))
     await until(lambda: node.sessions.waiting or handled)
-    assert node.running.clients.open_bytes == clients.CALL_BYTES + len(WAITING_GET)
+    assert count_held_bytes(node) == clients.CALL_BYTES + len(WAITING_GET)
     if end == "reset":
         client.send(reset(1))
     else:
         assert await client.read_outcome(1) == "DEADLINE_EXCEEDED"
-    await until(lambda: not (node.sessions.waiting or node.running.clients.open_bytes))
+    await until(lambda: not (node.sessions.waiting or count_held_bytes(node)))
     assert len(handled) == 1
 
 
@@ -89,8 +90,8 @@ async def test_a_read_whose_response_is_not_taken_ends_at_its_deadline(node):
         assert await client.read_outcome(1) == "RESET"
 
 
-async def test_a_client_without_room_gets_no_read(node, client, monkeypatch):
-    monkeypatch.setattr(clients, "MAX_QUEUED_BYTES", 0)
+async def test_a_client_without_room_gets_no_read(node, client):
+    limit_calls(node, 0)
     client.send(call(1, "Get", GET, {"gossip-client": "library=gossip-grpc-go/1"}))
     assert await client.read_outcome(1) == "RESOURCE_EXHAUSTED"
 

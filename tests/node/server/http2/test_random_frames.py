@@ -20,6 +20,7 @@ from gossip_grpc import Node
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2
 from tests.node.server.http2 import frames
 from tests.node.server.http2.frames import GET, KV, call, connect, data, frame, headers, message, put
+from tests.support.budgets import count_held_bytes
 from tests.support.nodes import config, until
 
 PIPELINED = [{"id": 1, "method": KV + "Put", "request": put(key="p")}, {"id": 2, "method": KV + "Get", "request": GET}]
@@ -137,12 +138,11 @@ async def test_random_frames_harm_no_other_client_and_leave_nothing_behind(nghtt
                 assert await bystander.read_outcome(2 * number + 1) == "OK", seed
                 assert crashes + [line for line in log if line["log_level"] == "error"] == [], seed
                 await until(lambda: not group.dispatcher.tasks)
-                assert (clients.open_bytes, group.dispatcher._batches, group.dispatcher.deadlines._slots) == (
+                assert (count_held_bytes(node), group.dispatcher._batches, group.dispatcher.deadlines._slots) == (
                     0,
                     {},
                     {},
                 ), seed
                 assert not any(client.lanes or client.streams for client in clients.list_busiest()), seed
-                assert not group.dispatcher.tables[0].admission._permits, seed
                 assert (clients.responses.used, clients.responses.unread) == (0, {}), seed
                 await until(lambda session=session: session() is None)

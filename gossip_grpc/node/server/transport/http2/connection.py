@@ -10,6 +10,7 @@ from typing import Any
 
 from gossip_grpc.common.platforms.sockets import count_unacknowledged_bytes
 from gossip_grpc.errors import ProtocolError
+from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.server.access.handshakes import HandshakeLog
 from gossip_grpc.node.server.transport.deadlines import Deadlines
 from gossip_grpc.node.server.transport.http2.dispatch import Dispatcher
@@ -54,10 +55,10 @@ HANDSHAKE_THREADS = 2
 class ConnectionGroup:
     """The connections of one listener, and the timers and threads that they share."""
 
-    def __init__(self, limits: Limits) -> None:
+    def __init__(self, limits: Limits, budget: MemoryBudget) -> None:
         self.loop = asyncio.get_running_loop()
         self.limits = limits
-        self.dispatcher = Dispatcher()
+        self.dispatcher = Dispatcher(budget)
         self.certificates: ReloadingCredentials | None = None
         self.handshake_log = HandshakeLog("client")
         self.connections: set[Connection] = set()

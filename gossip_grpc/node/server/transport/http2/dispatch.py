@@ -18,8 +18,9 @@ import grpc
 import grpc.aio
 
 from gossip_grpc.errors import ProtocolError
+from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
-from gossip_grpc.node.server.fairness.clients import CALL_BYTES, Call, ClientTable
+from gossip_grpc.node.server.fairness.clients import BATCHED_CALL_BYTES, Call, ClientTable
 from gossip_grpc.node.server.fairness.fair_queue import Flow
 from gossip_grpc.node.server.fairness.slow_readers import UnreadCalls
 from gossip_grpc.node.server.transport.batches import Batch, CommitWaits
@@ -66,14 +67,14 @@ class Dispatcher:
         catch_ups: ends the wait of each connection that does not respond to its ping after a stall.
     """
 
-    def __init__(self) -> None:
+    def __init__(self, budget: MemoryBudget) -> None:
         self.tables: list[Any] = []
         self.tasks: set[asyncio.Task[None]] = set()
         self.awaiting_request = Deadlines(self._start_handler)
         self.deadlines: Deadlines[Stream] = Deadlines(lambda stream: stream.session.expire_call(stream))
         self.inflater = ThreadPoolExecutor(1, "decompression")
         self.stalls = StallDetector()
-        self.unread = UnreadCalls()
+        self.unread = UnreadCalls(budget, BATCHED_CALL_BYTES)
         self.catch_ups: Deadlines[Callable[[], None]] = Deadlines(lambda end_catch_up: end_catch_up())
         self._batches: dict[BatchKey, _ClientBatch] = {}
         self._commits = CommitWaits()
@@ -86,7 +87,8 @@ class Dispatcher:
         route.serve = handler.stream_unary or handler.stream_stream
         if isinstance(table, Handlers):
             method = table.methods.find(head.method)
-            route.has_one_request, route.is_read = not method.client_streaming, method.is_read
+            route.has_one_request, route.is_read = not method.client_streaming, method.is_read and not method.can_wait
+            route.is_charged = table.clients is not None
             route.unary_handlers = table if method.is_unary else None
         return route
 
@@ -123,6 +125,7 @@ class Dispatcher:
         try:
             handlers.methods.admit(handlers.methods.find(stream.method), stream)
         except ProtocolError as error:
+            stream.discard_requests()
             self._start_handler(stream, partial(_reject_call, clients, describe_failure(error)))
             return False
         client = clients.find_client(stream)
@@ -133,8 +136,9 @@ class Dispatcher:
         return True
 
     def _start_handler(self, stream: Stream, serve: _Serve | None = None, *, is_eager: bool = False) -> None:
+        """A charged handler starts at once, so that a call without room is refused before more of it is buffered."""
         if not (stream.is_started or stream.is_over):
-            stream.is_started = True
+            stream.is_started, is_eager = True, is_eager or (serve is None and stream.route.is_charged)
             work = _run_handler(serve or stream.route.serve, stream)
             # unsupervised: it turns every failure into a status
             if not (task := stream.session.loop.create_task(work, eager_start=is_eager)).done():
@@ -201,7 +205,8 @@ class _ClientBatch(Batch[Stream]):
     ) -> None:
         key, self._shared_key = first.route.keys
         self.owner_streams = first.session.streams
-        turn = Call(key.clients, key.client, (key.peer, key.method))
+        is_essential = key.method in key.handlers.methods.essential_names
+        turn = Call(key.clients, key.client, (key.peer, key.method), is_essential=is_essential)
         super().__init__(key.handlers.methods, key.clients.queue, turn, commits, stalls)
         self._key, self._batches = key, batches
         self._open_calls = 0
@@ -209,12 +214,14 @@ class _ClientBatch(Batch[Stream]):
 
     def try_add(self, stream: Stream) -> bool:
         """Queue a call whose buffer has exactly its request, unless the client has no room for it."""
-        if not self.turn.try_reserve(CALL_BYTES + len(stream.buffer) - PREFIX_BYTES):
+        charge, size = self.turn.charge, BATCHED_CALL_BYTES + len(stream.buffer) + stream.route.head_bytes
+        if not charge.has_share(size):
             if not self._open_calls:
                 self._close()
             return False
         stream.request, stream.buffer = bytes(stream.buffer[PREFIX_BYTES:]), b""
-        stream.batch, stream.is_started = self, True
+        stream.batch, stream.is_started, stream.size = self, True, size
+        charge.add_bytes(size)
         self._key.client.calls += 1
         self._open_calls += 1
         self.queued.append(stream)
@@ -239,8 +246,12 @@ class _ClientBatch(Batch[Stream]):
         super().cancel_call(call)
         self._remove_call(call)
 
+    def release_call(self, call: Stream) -> None:
+        self.turn.charge.add_bytes(-call.size)
+        call.size = 0
+
     def _remove_call(self, call: Stream) -> None:
-        self.turn.add_bytes(-CALL_BYTES - len(call.request))
+        self.turn.charge.add_bytes(-call.size)
         call.batch, call.request = None, b""
         self._open_calls -= 1
         if not self._open_calls:

@@ -12,7 +12,9 @@ import grpc
 
 from gossip_grpc.common.platforms.sockets import accept_connection, limit_unacknowledged_time
 from gossip_grpc.common.platforms.unix_sockets import open_unix_socket
+from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.server.transport.acceptors import claim_port
+from gossip_grpc.node.server.transport.buffers import CONNECTION_BYTES, count_connections
 from gossip_grpc.node.server.transport.http2.connection import Connection, ConnectionGroup
 from gossip_grpc.node.server.transport.http2.limits import read_limits
 from gossip_grpc.process.config import addresses
@@ -33,11 +35,14 @@ class Http2Listener:
 
     Args:
         options: the gRPC options of the listener.
+        budget: the node's memory for calls.
     """
 
-    def __init__(self, options: Sequence[tuple[str, int]]) -> None:
+    def __init__(self, options: Sequence[tuple[str, int]], budget: MemoryBudget | None = None) -> None:
         self._loop = asyncio.get_running_loop()
-        self.group = ConnectionGroup(read_limits(options))
+        self._budget = budget or MemoryBudget()
+        self.group = group = ConnectionGroup(read_limits(options), self._budget)
+        self._budget.gauges.append(lambda: len(group.connections) * CONNECTION_BYTES)
         self._tls: TlsSessions | None = None
         self._bound = contextlib.ExitStack()
         self._sockets: list[socket.socket] = []
@@ -102,7 +107,8 @@ class Http2Listener:
                 await asyncio.sleep(ACCEPT_RETRY_DELAY)
 
     def _admit_socket(self, sock: socket.socket, address: Any) -> None:
-        if len(self.group.connections) + len(self._opening) >= self.group.limits.max_connections:
+        most = min(self.group.limits.max_connections, count_connections(self._budget.division))
+        if len(self.group.connections) + len(self._opening) >= most:
             sock.close()
             return
         # unsupervised: a failure affects only its connection

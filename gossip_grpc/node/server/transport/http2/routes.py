@@ -11,7 +11,7 @@ from gossip_grpc.node.server.transport.http2.headers import RequestHead
 
 
 class BatchKey(NamedTuple):
-    """What the calls of a batch have in common. `owner` is the owner of their permits."""
+    """What the calls of a batch have in common. `owner` is their token or host."""
 
     handlers: Handlers
     clients: ClientTable
@@ -26,13 +26,15 @@ class Route:
 
     Attributes:
         serve: the handler.
+        is_charged: whether that handler charges its calls to the memory budget.
+        head_bytes: the size of the metadata, which a client may change with each call.
         unary_handlers: the table that has the method, if the calls can be batched.
         keys: the key of the connection's own batch, and the same without the peer. Valid until `admitted_until`.
         closed_lane: stands for the lane of lone reads, which open none. Valid for as long.
     """
 
     serve: Callable[[None, Any], Awaitable[bytes | None]]
-    has_one_request = is_read = False
+    has_one_request = is_read = is_charged = False
     unary_handlers: Handlers | None = None
     keys: tuple[BatchKey, BatchKey]
     closed_lane: Flow
@@ -40,3 +42,4 @@ class Route:
 
     def __init__(self, head: RequestHead) -> None:
         self.head = head
+        self.head_bytes = sum([len(value) for _, value in head.invocation_metadata])

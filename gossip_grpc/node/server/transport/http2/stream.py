@@ -109,6 +109,24 @@ class Stream(BatchedCall):
         if self._readable is not None and not self._readable.done():
             self._readable.set_result(None)
 
+    async def peek_size(self) -> int:
+        """Wait for the start of the next request, and return the most bytes that it can have once it is read."""
+        while len(self.buffer) < PREFIX_BYTES and not (self.is_over or self.is_half_closed):
+            await self._wait_for_data(0)
+        if len(self.buffer) < PREFIX_BYTES:
+            return 0
+        limit, size = self.session.limits.max_receive_bytes, int.from_bytes(self.buffer[1:PREFIX_BYTES])
+        return 0 if size > limit else limit if self.buffer[0] else size  # `read` rejects an oversized one unread
+
+    async def _wait_for_data(self, message_bytes: int) -> None:
+        self.session.open_window(self, message_bytes)
+        self._readable = self.session.loop.create_future()
+        await self._readable
+
+    def discard_requests(self) -> None:
+        """Drop what the client has sent and will send, because the call is about to be rejected."""
+        self.buffer, self._expects_data = b"", False
+
     async def read(self) -> Any:
         """Return the next request, or `grpc.aio.EOF`. A malformed message ends the call, and cancels its handler."""
         try:
@@ -135,9 +153,7 @@ class Stream(BatchedCall):
                 if self.buffer:
                     raise TransportError(StatusCode.INTERNAL, "the request ends inside a message")
                 return grpc.aio.EOF
-            self.session.open_window(self, size)
-            self._readable = self.session.loop.create_future()
-            await self._readable
+            await self._wait_for_data(size)
         flag, message = self.buffer[0], bytes(memoryview(self.buffer)[PREFIX_BYTES:end])
         if self.route.has_one_request:  # whatever follows would stay in memory for as long as a watch lasts
             self.buffer, self._expects_data = b"", False
