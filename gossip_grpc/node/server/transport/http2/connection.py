@@ -13,6 +13,7 @@ from gossip_grpc.errors import ProtocolError
 from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.server.access.handshakes import HandshakeLog
 from gossip_grpc.node.server.transport.deadlines import Deadlines
+from gossip_grpc.node.server.transport.http2.authority import AuthorityRepair
 from gossip_grpc.node.server.transport.http2.dispatch import Dispatcher
 from gossip_grpc.node.server.transport.http2.lifetime import Action, Lifetime
 from gossip_grpc.node.server.transport.http2.limits import Limits
@@ -109,6 +110,7 @@ class Connection(asyncio.Protocol):
         self._group, self._loop, self._peer, self._tls = group, group.loop, peer, tls
         self._credentials = group.certificates and group.certificates.current
         self._transport: asyncio.Transport
+        self._repair = AuthorityRepair() if peer == "unix:" else None
         self._session: Session | None = None
         self._handshake: asyncio.Future[bytes] | None = None
         self._is_closing = self._is_write_blocked = self._has_unparsed_input = self._is_flush_delayed = False
@@ -133,7 +135,7 @@ class Connection(asyncio.Protocol):
             self._unanswered_bytes += len(data)
             self._update_reading()
         if self._tls is None:
-            self._parse(data)
+            self._parse(self._repair.filter(data) if self._repair and self._repair.is_needed else data)
         elif self._session is not None:
             if (certificates := self._group.certificates) and certificates.current is not self._credentials:
                 self._check_trust(self._session, certificates)
