@@ -7,6 +7,7 @@ import pytest
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.core.model.records import Kind, Member, Origin
+from gossip_grpc.core.replica.invariants import Invariants
 from gossip_grpc.core.sync.deferral import Deferral
 from gossip_grpc.core.sync.inbound import InboundDelta
 from gossip_grpc.node.wire import digests
@@ -82,6 +83,7 @@ def test_an_interrupted_sync_has_dropped_only_what_the_sender_has_deleted():
 
     chunks = [digests.decode_delta(one) for one in digests.encode_delta(there.store.delta(here.store.digest()), 1)]
     assert chunks[0].header.full
+    invariants = Invariants(here.store)
     inbound = InboundDelta(here.store, chunks[0].header, Deferral(here.store, 1))
     for chunk in chunks:
         inbound.merge(chunk.records, 1e6, superseded=chunk.superseded)
@@ -90,6 +92,7 @@ def test_an_interrupted_sync_has_dropped_only_what_the_sender_has_deleted():
 
     registers, counters = here.store.registers, here.store.counters
     assert inbound.has_deferred
+    assert invariants.find_violations() == []
     assert [(one := registers.get(key)) and one.content for key in ("deleted", "replaced", "own")] == [None, "old", "v"]
     assert [here.store.sets.contains("set", one, 1e6) for one in ("removed", "added again")] == [False, True]
     assert [counters.value(key) for key in ("deleted counter", "counter", "reset counter")] == [0, 1, 1]

@@ -19,8 +19,10 @@ from typing import Any
 
 from gossip_grpc.common.platforms.file_limit import current_file_limit, is_short_of_files, raise_file_limit
 from gossip_grpc.common.platforms.signals import STOP_SIGNALS, USER_SIGNALS, has_terminal
+from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
 from gossip_grpc.node.bare_node import BareNode, run_loop
+from gossip_grpc.node.daemon.frozen_cycles import FrozenCycles
 from gossip_grpc.node.daemon.signals import Signals
 from gossip_grpc.node.daemon.supervisor import Supervisor
 from gossip_grpc.node.server.diagnostics.health import count_members
@@ -187,6 +189,9 @@ class Process:
             await self._node.wait_ready()
             self._until_ready.close()
             self._supervisor.notify(READY=1)
+            engine = self._node.engine
+            cycles = FrozenCycles(partial(_count_records, engine), lambda: engine.writes.capacity.is_short_of_memory)
+            self._background.run("collecting frozen garbage", cycles.run)
 
     async def _report_status(self) -> None:
         """Periodically feed the supervisor's watchdog, and report the node's status."""
@@ -219,6 +224,10 @@ class Process:
         come = f"; {engine.store.live_count:,} records so far" if health.is_loading else ""
         disk = f"; the disk is failing: {problem}" if problem else ""
         return f"{health.description.removeprefix('is ')}; {alive} of {members} members alive{come}{disk}"
+
+
+def _count_records(engine: Engine) -> int:
+    return sum(usage.records for usage in engine.store.usage.by_type().values())
 
 
 def _configure_log(_: BareNode, config: Config) -> None:
@@ -298,9 +307,8 @@ def keep_pauses_short() -> None:
 
     The collector scans every record, although no record is part of a cycle. With a million records, a full collection
     stalls the node for half a second, and dozens of them run while that many records arrive. So full collections run
-    early, and after a slow one all survivors are frozen with `gc.freeze`. Reference counting still frees them. Because
-    garbage has just been collected, very little is leaked: only live objects that later become cyclic garbage, such as
-    a call or two that were in flight.
+    early, and after a slow one all survivors are frozen with `gc.freeze`. Reference counting still frees them, and
+    `FrozenCycles` frees those that later become cyclic garbage.
     """
     gc.collect()
     gc.freeze()

@@ -267,6 +267,9 @@ class MethodTable:
             return await method.handler(decode(method, request, caller), caller)
         except NoRoomError:
             raise
+        except ProtocolError as error:
+            self.record_failure(error, caller)
+            raise  # as its own cause it would be a cycle, which keeps the request until a garbage collection
         except Exception as error:
             raise self.record_failure(error, caller) from error
 
@@ -327,6 +330,9 @@ class MethodTable:
                     async for response in responses:
                         yield response
                         del response  # an idle stream must not keep it
+        except ProtocolError as error:
+            self.record_failure(error, caller)
+            raise
         except Exception as error:
             raise self.record_failure(error, caller) from error
 

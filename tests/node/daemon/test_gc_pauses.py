@@ -1,11 +1,14 @@
 """The survivors of a slow full garbage collection are frozen, and those of a fast one are not."""
 
 import gc
+import sys
+import weakref
 from collections.abc import Iterator
 
 import pytest
 
 from gossip_grpc.node.daemon import process
+from gossip_grpc.node.daemon.frozen_cycles import BLOCKS_PER_RECORD, GROWTH_SHARE, FrozenCycles
 
 
 @pytest.fixture
@@ -60,3 +63,26 @@ def test_a_starting_node_freezes_new_records_but_still_frees_garbage() -> None:
         made = [[number] for number in range(2 * allocations)]
         assert gc.get_freeze_count() > count + len(made) / 2
     assert gc.get_threshold() == process.GC_THRESHOLDS
+
+
+class Call:
+    def __init__(self) -> None:
+        self.itself = self
+
+
+@pytest.mark.usefixtures("watched")
+def test_frozen_cycles_are_collected_once_the_heap_has_grown_by_more_than_its_records_explain() -> None:
+    records: list[object] = []
+    cycles = FrozenCycles(lambda: len(records), lambda: False)
+    count = int(2 * GROWTH_SHARE * sys.getallocatedblocks())
+    records += [[[] for _ in range(BLOCKS_PER_RECORD // 2)] for _ in range(count // 4)]
+    assert not cycles.collect_if_grown()
+    calls = [Call() for _ in range(2 * count)]
+    first = weakref.ref(calls[0])
+    gc.freeze()
+    del calls
+    gc.collect()
+    assert first() is not None
+    assert cycles.collect_if_grown()
+    assert first() is None
+    assert not cycles.collect_if_grown()
