@@ -65,7 +65,7 @@ func (r *replica) applyBatch() {
 	for _, change := range in.batch {
 		writeEntry(in.entries, change)
 		in.clock = max(in.clock, change.Clock)
-		if r.hasSynced && !in.isShown && change.Clock > r.syncedClock {
+		if r.hasSynced && !in.isShown && (change.Clock > r.syncedClock || isTouch(change.Entry, r.entries[change.Key])) {
 			in.newer[change.Key] = change
 		}
 	}
@@ -74,9 +74,9 @@ func (r *replica) applyBatch() {
 
 func (r *replica) showNewerWrites() {
 	for key, change := range r.incoming.newer {
-		// A conditional write competes at the clock of its root.
-		rank, held := [2]uint64{cmp.Or(change.RootClock, change.Clock), change.Clock}, r.adopted[key]
-		if slices.Compare(rank[:], held[:]) >= 0 {
+		// Release 0.13.0 sends no version, and gives several writes one root.
+		rank, held := [2]uint64{cmp.Or(change.Version, change.RootClock, change.Clock), change.Clock}, r.adopted[key]
+		if slices.Compare(rank[:], held[:]) >= 0 && (change.Version == 0 || change.Version >= r.entries[key].GetVersion()) {
 			r.adopted[key] = rank
 			writeEntry(r.entries, change)
 		}
@@ -85,6 +85,11 @@ func (r *replica) showNewerWrites() {
 	if len(r.adopted) > len(r.entries)+maxDeletions {
 		maps.DeleteFunc(r.adopted, func(key string, _ [2]uint64) bool { return r.entries[key] == nil })
 	}
+}
+
+// isTouch reports whether an entry is the held one with a later expiry time.
+func isTouch(entry, held *gossipv1.Entry) bool {
+	return held.GetExpireTime() != nil && entry.GetClock() == held.Clock && entry.GetExpireTime().AsTime().After(held.ExpireTime.AsTime())
 }
 
 func writeEntry(entries map[string]*gossipv1.Entry, change *gossipv1.KeyValueServiceWatchResponse) {

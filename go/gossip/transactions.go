@@ -1,6 +1,7 @@
 package gossip
 
 import (
+	"cmp"
 	"context"
 	"maps"
 	"slices"
@@ -83,6 +84,7 @@ func (c *Client) Apply(ctx context.Context, transaction Transaction, options ...
 	written := make(Entries, len(request.Puts))
 	for _, put := range request.Puts {
 		entry := &gossipv1.Entry{Key: put.Key, Value: put.Value, Flags: put.Flags, Dot: response.Dots[put.Key], Clock: response.Session.GetClock()}
+		entry.Version = cmp.Or(response.Versions[put.Key], entry.Clock)
 		if ttl != nil {
 			entry.ExpireTime = timestamppb.New(time.Now().Add(ttl.AsDuration()))
 		} else if put.KeepExpiry {

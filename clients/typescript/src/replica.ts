@@ -11,6 +11,8 @@ const MAX_DELETIONS = 10_000;
 export class Entries extends Map<string, Value> {
   /** In Unix milliseconds. */
   readonly expiries = new Map<string, number>();
+  /** The `rankOf` of each value. */
+  readonly ranks = new Map<string, bigint>();
 
   /** Uses this machine's clock, because in an outage no node reports an expiry. */
   hasExpired(key: string, now = Date.now()): boolean {
@@ -84,11 +86,19 @@ export class Replica {
     const isShown = this.entries === this.#incoming;
     const changes = batch.map((event) => {
       if (event.clock > this.#incomingClock) this.#incomingClock = event.clock;
-      if (!isShown && event.clock > (this.#syncedClock ?? Infinity)) this.#newer.set(event.key, event);
+      if (!isShown && this.#isNew(event)) this.#newer.set(event.key, event);
       return write(this.#incoming, event);
     });
     if (isShown) return changes;
     return this.#isComplete ? this.#showNewerWrites() : [];
+  }
+
+  /** A touch has the clock and the version of the value that it extends, so only its expiry time shows it. */
+  #isNew(event: WatchEvent): boolean {
+    if (this.#syncedClock === undefined) return false;
+    const expiry = event.entry?.expireTime ? timestampMs(event.entry.expireTime) : 0;
+    const isLater = expiry > (this.entries?.expiries.get(event.key) ?? Infinity);
+    return event.clock > this.#syncedClock || (isLater && rankOf(event) === this.entries?.ranks.get(event.key));
   }
 
   #showSnapshot(): KeyChange[] {
@@ -107,8 +117,8 @@ export class Replica {
     const entries = this.entries as Entries;
     const changes = [];
     for (const [key, event] of this.#newer) {
-      const rank = ((event.rootClock || event.clock) << 64n) + event.clock; // a conditional write competes at its root
-      if (rank < (this.#adopted.get(key) ?? 0n)) continue;
+      const rank = rankOf(event);
+      if (rank < (this.#adopted.get(key) ?? entries.ranks.get(key) ?? 0n)) continue;
       this.#adopted.set(key, rank);
       const [before, change] = [entries.get(key), write(entries, event)];
       if (!isSameValue(before, change.value)) changes.push(change);
@@ -121,10 +131,16 @@ export class Replica {
   }
 }
 
-function write(entries: Entries, { key, entry }: WatchEvent): KeyChange {
+/** Orders the writes of a key. Release 0.13.0 sends no version, and gives several writes one root. */
+const rankOf = ({ version, rootClock, clock }: WatchEvent): bigint => ((version || rootClock || clock) << 64n) + clock;
+
+function write(entries: Entries, event: WatchEvent): KeyChange {
+  const { key, entry } = event;
   const value = decodeValue(entry?.value);
   if (value === undefined) entries.delete(key);
   else entries.set(key, value);
+  if (value === undefined) entries.ranks.delete(key);
+  else entries.ranks.set(key, rankOf(event));
   if (entry?.expireTime) entries.expiries.set(key, timestampMs(entry.expireTime));
   else entries.expiries.delete(key);
   return { key, value };

@@ -2,7 +2,7 @@
 import { isMap } from "node:util/types";
 import { durationFromMs, timestampMs } from "@bufbuild/protobuf/wkt";
 import type { Dot } from "./gen/gossip/v1/common_pb.js";
-import type { Entry as WireEntry } from "./gen/gossip/v1/kv_pb.js";
+import type { KeyValueServiceApplyResponse, Entry as WireEntry } from "./gen/gossip/v1/kv_pb.js";
 import type { LockInfo } from "./locks.js";
 import { isRecord } from "./options.js";
 import { decodeValue, encodeValue, type Value } from "./values.js";
@@ -13,6 +13,8 @@ export interface Entry {
   value: Value;
   /** The write's ID, by which a condition knows that the key is unchanged. */
   dot: Dot;
+  /** Orders the values of this key: a value that replaces another has a higher one. A touch keeps it. */
+  version: bigint;
   /** When the value expires, in milliseconds as from `Date.now()`. */
   expiresAt: number | undefined;
   /** The number that was written with the value, as in Consul. Absent if it is 0. */
@@ -50,12 +52,16 @@ export function describeTransaction(transaction: Transaction) {
 }
 
 /** Returns the entries that a transaction has written. Their expiry times are by this machine's clock. */
-export function listWritten(transaction: Transaction, dots: Record<string, Dot>): Record<string, Entry> {
+export function listWritten(transaction: Transaction, response: KeyValueServiceApplyResponse): Record<string, Entry> {
+  const { dots, versions, session } = response;
   const { conditions = {}, put = {}, ttl, keepExpiry } = transaction;
   const before = new Map(keepExpiry ? listPairs("conditions", conditions) : []);
   const entries = listPairs("put", put).map(([key, value]) => {
     const expiresAt = ttl === undefined ? before.get(key)?.expiresAt : Date.now() + ttl;
-    return [key, { key, value, dot: dots[key], expiresAt }];
+    return [
+      key,
+      { key, value, dot: dots[key], version: Object.hasOwn(versions, key) ? versions[key] : session?.clock, expiresAt },
+    ];
   });
   return Object.fromEntries(entries);
 }
@@ -69,9 +75,16 @@ export function collectEntries<K extends string>(keys: readonly K[], found: Map<
   return entries as Record<K, Entry | undefined>;
 }
 
-export function decodeEntry({ key, value, dot, expireTime, flags }: WireEntry): Entry {
+export function decodeEntry({ key, value, dot, clock, version, expireTime, flags }: WireEntry): Entry {
   const expiresAt = expireTime && timestampMs(expireTime);
-  return { key, value: decodeValue(value) ?? "", dot: dot as Dot, expiresAt, ...(flags ? { flags } : {}) };
+  return {
+    key,
+    value: decodeValue(value) ?? "",
+    dot: dot as Dot,
+    version: version || clock,
+    expiresAt,
+    ...(flags ? { flags } : {}),
+  };
 }
 
 export function describePut(key: string, value: Value, options: { ttl?: number }) {

@@ -118,7 +118,8 @@ def create_entry(
 
     def read(response: kv_pb2.KeyValueServiceApplyResponse) -> Entry:
         expires_at = time.time() + read_seconds(put.ttl) if put.HasField("ttl") else None
-        return Entry(key, item.value, read_dot(response.dots[key]), response.session.clock, expires_at)
+        clock = response.session.clock
+        return Entry(key, item.value, read_dot(response.dots[key]), clock, expires_at, version=clock)
 
     return unary_call(lambda stubs: stubs.kv.Apply, request, read, read_session, timeout=timeout)
 
@@ -137,8 +138,9 @@ def replace_entry(
     def read(response: kv_pb2.KeyValueServiceApplyResponse) -> tuple[bool, Entry | None]:
         if response.HasField("conflict"):
             return False, read_entry(response.conflict.entry) if response.conflict.HasField("entry") else None
-        dot = read_dot(response.dots[item.key])
-        return True, Entry(item.key, item.value, dot, response.session.clock, expires_at, flags=put.flags)
+        dot, clock = read_dot(response.dots[item.key]), response.session.clock
+        version = response.versions.get(item.key, clock)
+        return True, Entry(item.key, item.value, dot, clock, expires_at, flags=put.flags, version=version)
 
     request = kv_pb2.KeyValueServiceApplyRequest(
         conditions=[_encode_condition(item.key, expected)],

@@ -39,11 +39,18 @@ def read_expiries(columns: kv_pb2.EntryColumns) -> list[float | None]:
     return [at / 1000 or None for at in columns.expire_unix_milliseconds[:]] or [None] * len(columns.keys)
 
 
+def read_versions(columns: kv_pb2.EntryColumns) -> list[int]:
+    """Read the version of each key for a watch. Release 0.13.0 sends only the roots."""
+    if columns.versions or not columns.root_clocks:
+        return (columns.versions or columns.clocks)[:]
+    return [root or clock for root, clock in zip(columns.root_clocks[:], columns.clocks[:], strict=True)]
+
+
 def read_entry_columns(columns: kv_pb2.EntryColumns) -> list[Entry]:
     """Decode all entries."""
     dots = zip(read_writers(columns), columns.sequences[:], strict=True)
     entries: list[Any] = []
-    for key, value, dot, clock, expires_at, node_bound, flags in zip(
+    for key, value, dot, clock, expires_at, node_bound, flags, version in zip(
         columns.keys[:],
         read_values(columns),
         map(tuple.__new__, repeat(Dot), dots, strict=False),  # twice as fast as the constructor
@@ -51,12 +58,13 @@ def read_entry_columns(columns: kv_pb2.EntryColumns) -> list[Entry]:
         read_expiries(columns),
         read_or_default(columns, columns.node_bound, False),
         read_or_default(columns, columns.flags, 0),
+        (columns.versions or columns.clocks)[:],
         strict=True,
     ):
         entry: Any = UnfrozenEntry()
         entry.key, entry.value, entry.dot = key, value, dot
         entry.clock, entry.expires_at = clock, expires_at
-        entry.node_bound, entry.flags = node_bound, flags
+        entry.node_bound, entry.flags, entry.version = node_bound, flags, version
         entry.__class__ = Entry
         entries.append(entry)
     return cast("list[Entry]", entries)

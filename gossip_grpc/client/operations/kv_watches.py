@@ -10,7 +10,7 @@ from gossip_grpc.client.calls import (
     Stream,
     resumable_stream,
 )
-from gossip_grpc.client.operations.entry_columns import read_entry_columns, read_or_default
+from gossip_grpc.client.operations.entry_columns import read_entry_columns, read_or_default, read_versions
 from gossip_grpc.client.operations.fields import (
     enum_reader,
     read_dot,
@@ -64,6 +64,7 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
     has = response.HasField
     event.kind = kind = _read_kv_kind(response.kind)
     event.key, event.clock, event.root_clock = response.key, response.clock, response.root_clock
+    event.version = response.version or response.root_clock or response.clock
     event.token, event.cause = response.resume_token, response.cause
     event.entry = entry = read_entry(response.entry) if has("entry") else None
     event.old_value = read_value(response.old_value) if has("old_value") else None
@@ -77,10 +78,13 @@ def _read_kv_event(response: kv_pb2.KeyValueServiceWatchResponse) -> KeyValueEve
 def _read_snapshot(columns: kv_pb2.EntryColumns) -> SnapshotEvents[KeyValueEvent]:
     events, kind = SnapshotEvents[KeyValueEvent](), KeyValueEventKind.SNAPSHOT
     root_clocks = read_or_default(columns, columns.root_clocks, 0)
-    for entry, root_clock in zip(read_entry_columns(columns), root_clocks, strict=True):
+    for entry, root_clock, version in zip(
+        read_entry_columns(columns), root_clocks, read_versions(columns), strict=True
+    ):
         event: Any = _UnfrozenEvent()
         event.kind, event.key, event.entry = kind, entry.key, entry
         event.dot, event.clock, event.root_clock = entry.dot, entry.clock, root_clock
+        event.version = version
         event.token = event.cause = ""
         event.old_value = event.happened_at = event.sync = None
         event.old_value_omitted = event.batch_continues = False

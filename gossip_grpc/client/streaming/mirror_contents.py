@@ -17,7 +17,7 @@ from math import inf
 from typing import Any, NamedTuple
 
 from gossip_grpc.client.calls import RequestStream
-from gossip_grpc.client.operations.entry_columns import read_expiries, read_or_default, read_values, read_writers
+from gossip_grpc.client.operations.entry_columns import read_expiries, read_values, read_versions, read_writers
 from gossip_grpc.client.operations.fields import read_dot, read_time, read_value
 from gossip_grpc.client.results import Dot, KeyValueEvent, KeyValueEventKind, Origin, Session, Value
 from gossip_grpc.gen.gossip.v1 import kv_pb2
@@ -36,16 +36,16 @@ class KeyVersion(NamedTuple):
 
     dot: Dot | None
     clock: int
-    root_clock: int = 0
+    version: int = 0
 
 
 def _rank_of(write: KeyVersion | AcknowledgedWrite) -> tuple[int, int]:
-    """Orders the writes of a key as the nodes do: a conditional write competes at the clock of its root."""
-    return write.root_clock or write.clock, write.clock
+    """Orders the writes of a key as the nodes do. Release 0.13.0 gives several writes the version of their root."""
+    return write.version or write.clock, write.clock
 
 
 type _FlatVersion = tuple[str, int, int, int, int]
-"""A `KeyVersion` as node ID, generation, sequence and clocks. The garbage collector stops scanning a plain tuple."""
+"""A `KeyVersion` as node ID, generation, sequence, version and clock. The garbage collector skips a plain tuple."""
 
 
 class SnapshotChunk(NamedTuple):
@@ -60,9 +60,9 @@ class SnapshotChunk(NamedTuple):
 
 def read_snapshot_chunk(columns: kv_pb2.EntryColumns) -> SnapshotChunk:
     """Decode a chunk of a watch's snapshot."""
-    keys, root_clocks = columns.keys[:], read_or_default(columns, columns.root_clocks, 0)
+    keys = columns.keys[:]
     node_ids, generations = zip(*read_writers(columns), strict=True)
-    versions = zip(node_ids, generations, columns.sequences[:], root_clocks, columns.clocks[:], strict=True)
+    versions = zip(node_ids, generations, columns.sequences[:], read_versions(columns), columns.clocks[:], strict=True)
     return SnapshotChunk(
         dict(zip(keys, read_values(columns), strict=True)),
         dict(zip(keys, versions, strict=True)),
@@ -82,7 +82,7 @@ class AcknowledgedWrite(NamedTuple):
     clock: int
     acknowledged_at: float
     expires_at: float | None = inf
-    root_clock: int = 0
+    version: int = 0
 
 
 def writes_of(request: object, response: Any) -> Iterator[AcknowledgedWrite]:
@@ -120,8 +120,8 @@ def _writes_of_apply(request: kv_pb2.KeyValueServiceApplyRequest, response: Any)
     now = time.monotonic()
     for key, value, expires_at in changes:
         dot = read_dot(response.dots[key]) if key in response.dots else None
-        root_clock = response.root_clocks.get(key, 0)
-        yield AcknowledgedWrite(key, value, dot, response.session.clock, now, expires_at, root_clock)
+        version = response.versions.get(key) or response.root_clocks.get(key, 0)
+        yield AcknowledgedWrite(key, value, dot, response.session.clock, now, expires_at, version)
 
 
 class BatchCollector:
@@ -160,7 +160,7 @@ class Replica:
     def apply(self, event: KeyValueEvent) -> bool:
         """Apply an event. Returns whether the key's value has changed."""
         value, expires_at = (None, None) if event.entry is None else (event.entry.value, event.entry.expires_at)
-        return self._set_value(event.key, value, KeyVersion(event.dot, event.clock, event.root_clock), expires_at)
+        return self._set_value(event.key, value, KeyVersion(event.dot, event.clock, event.version), expires_at)
 
     def copy_live_values(self) -> dict[str, Value]:
         """The values that have not expired."""
@@ -197,9 +197,13 @@ class Replica:
         changed = []
         for key in [*unsynced._versions, *unsynced._deletions] if keys is None else keys:
             version, held = unsynced._version_of(key), self._version_of(key)
-            if version is None or version.clock <= self._synced_clock or (held and _rank_of(version) < _rank_of(held)):
+            if version is None or (held and _rank_of(version) < _rank_of(held)):
                 continue
-            if self._set_value(key, unsynced.values.get(key), version, unsynced.expiries.get(key)):
+            expires_at = unsynced.expiries.get(key)
+            # A touch has the clock and the version of the value that it extends.
+            is_touch = held and _rank_of(version) == _rank_of(held) and (expires_at or 0) > self.expiries.get(key, inf)
+            is_new = is_touch or version.clock > self._synced_clock
+            if is_new and self._set_value(key, unsynced.values.get(key), version, expires_at):
                 changed.append(key)
         return changed
 
@@ -207,8 +211,8 @@ class Replica:
         version = self._versions.get(key) or self._deletions.get(key)
         if version is None or isinstance(version, KeyVersion):
             return version
-        node_id, generation, sequence, root_clock, clock = version
-        return KeyVersion(Dot(Origin(node_id, generation), sequence), clock, root_clock)
+        node_id, generation, sequence, number, clock = version
+        return KeyVersion(Dot(Origin(node_id, generation), sequence), clock, number)
 
     def _set_value(self, key: str, value: Value | None, version: KeyVersion, expires_at: float | None) -> bool:
         # A key that reads have hidden is a change when it is renewed.

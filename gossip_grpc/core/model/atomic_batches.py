@@ -1,8 +1,9 @@
 """Atomic batches: writes of several keys that become visible together at every node.
 
 The records of a batch have consecutive sequences of one origin, and **one clock**. Every other write of a key advances
-the clock, so a batch is recognizable wherever its records are, including on disk, without a field of its own. The
-common clock also makes two concurrent batches resolve alike for all the keys that they share.
+the clock, or is marked as a touch, which belongs to no batch. So a batch is recognizable wherever its records are,
+including on disk and behind a relay of an older release. The common clock also makes two concurrent batches resolve
+alike for all the keys that they share.
 
 A record does not say how large its batch is, so a receiver cannot wait for the rest. Instead, each sender keeps a batch
 in one message, and each receiver merges a message in one step.
@@ -26,7 +27,9 @@ def fits_atomic_batch(contents: Collection[Value | Lease | None]) -> bool:
 
 def is_same_batch(one: Record, other: Record) -> bool:
     """Whether two records were written by one atomic batch."""
-    return one.clock == other.clock and one.origin == other.origin and one.kind is other.kind is Kind.REGISTER
+    if not (one.clock == other.clock and one.origin == other.origin and one.kind is other.kind is Kind.REGISTER):
+        return False
+    return all(record.lineage is None or record.lineage.version is None for record in (one, other))
 
 
 def find_batch_end(records: Sequence[Record], index: int) -> int:

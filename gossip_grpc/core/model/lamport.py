@@ -14,6 +14,10 @@ With these rules alone, the busier node wins a conflict. A *hybrid logical clock
 clock still never goes back, so a wrong wall clock cannot break causality. core/node/write_order.py decides when a node
 uses wall time.
 
+Two nodes easily reach the same hybrid clock, above all while both count on from a clock that is ahead. Clients tell the
+writes of a key apart by a number that comes from the clock. So a plain write of a key skips to the next tick of its
+node's *lane*, which is even, and a conditional write to an odd one.
+
 Sources: Lamport, "Time, Clocks, and the Ordering of Events in a Distributed System", CACM 21(7), 1978; Kulkarni,
 Demirbas, Madappa, Avva and Leone, "Logical Physical Clocks", OPODIS 2014.
 
@@ -45,6 +49,10 @@ MAX_SESSION_ADVANCE = 2**24
 SESSION_SKEW_ALLOWANCE = 10.0
 """Seconds by which a session's clock may always be ahead of wall time, since it comes from another node's clock."""
 
+LANES = 8
+"""The members of a larger cluster share lanes. A write skips up to twice this many ticks, so a node must stay well
+below `TICKS_PER_SECOND / (2 * LANES)` calls a second, or its clock would run ahead."""
+
 
 def max_accepted_clock(unix_time: float) -> int:
     """Return the ceiling on clocks at a Unix time. Honest clocks are far below it, so clock skew does not matter."""
@@ -56,13 +64,15 @@ class LamportClock:
 
     Attributes:
         uses_wall_time: whether the clock is hybrid now. Otherwise it only counts.
+        lane: the node's position among the members.
         wall_correction: seconds to add to the time that `tick` is given, which is derived from a coarser clock.
     """
 
-    __slots__ = ("_session_advance", "time", "uses_wall_time", "wall_correction")
+    __slots__ = ("_session_advance", "lane", "time", "uses_wall_time", "wall_correction")
 
     def __init__(self, time: int = 0) -> None:
         self.time = time
+        self.lane = 0
         self.uses_wall_time = False
         self.wall_correction = 0.0
         self._session_advance = 0  # total advance caused by sessions
@@ -72,6 +82,18 @@ class LamportClock:
         self.time += 1
         if self.uses_wall_time and unix_time:
             self.time = max(self.time, int((unix_time + self.wall_correction) * TICKS_PER_SECOND))
+        return self.time
+
+    def tick_in_lane(self, unix_time: float) -> int:
+        """Like `tick`, for a plain write of keys."""
+        time = self.tick(unix_time)
+        if self.uses_wall_time:
+            self.time = time = time + (2 * self.lane - time) % (2 * LANES)
+        return time
+
+    def tick_odd(self) -> int:
+        """Advance the clock by one or two, for a conditional write."""
+        self.time = (self.time + 1) | self.uses_wall_time
         return self.time
 
     def witness(self, time: int) -> None:

@@ -14,6 +14,13 @@ A *derived* write is a touch, or a conditional put or delete of a key whose vers
 Without the hour, a put from a site that was offline for a week would erase a week of conditional writes. A touch keeps
 its parent's clock, and carries the value, so that a node where the key has expired meanwhile can show it again.
 
+**Versions.** Clients order a key's values by `version_of`. A fresh write has its clock, a touch its parent's
+number, and a conditional write the next odd number after its parent's, and after its root. So the number stays near
+the root, and rises when a later plain write wins. It can fall only if that write is fewer ticks after the root than
+twice the number of conditional writes since. No two writes share a number, because the clocks of plain writes are
+even and differ by node (model/lamport.py), and those of conditional writes are odd. A member of release 0.13.0 would
+drop the number, so a conditional write has its clock instead until the cluster's feature level has risen.
+
 **Purged deletes.** A touch may arrive after the delete that beats it was purged. Its node then covers the touched
 version, but holds neither that nor a successor. Such a touch is an *orphan*: it is not shown, and the node writes a
 tombstone that outranks all touches of that version and nothing else. A version that has merely expired would look the
@@ -26,7 +33,8 @@ the batch that has won, and so split the put's own batch.
 """
 
 from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
-from gossip_grpc.core.model.records import FINAL_RENEWAL, Kind, Lineage, Origin, Record
+from gossip_grpc.core.model.records import FINAL_RENEWAL, Kind, Lineage, Origin, Record, version_of
+from gossip_grpc.core.replica.feature_level import CURRENT_LEVEL, cluster_level
 from gossip_grpc.core.replica.store import Store
 
 MAX_ROOT_AGE = 3_600 * TICKS_PER_SECOND
@@ -35,8 +43,8 @@ MAX_ROOT_AGE = 3_600 * TICKS_PER_SECOND
 
 def derive_touch(parent: Record, expires_at: int) -> Lineage:
     """Return the lineage of a touch that extends a record until a time, in Unix milliseconds."""
-    root_clock, root_origin, version, _, flags = parent.lineage or Lineage(parent.clock, parent.origin)
-    return Lineage(root_clock, root_origin, version or parent.dot, expires_at, flags)
+    root_clock, root_origin, version, _, flags, ordinal = parent.lineage or Lineage(parent.clock, parent.origin)
+    return Lineage(root_clock, root_origin, version or parent.dot, expires_at, flags, ordinal)
 
 
 def derive_conditional(store: Store, key: str, clock: int, now: float) -> Lineage | None:
@@ -47,7 +55,9 @@ def derive_conditional(store: Store, key: str, clock: int, now: float) -> Lineag
     if (lease := parent.lease) is not None and lease.node_bound:
         return None  # its node writes it again after a restart, with a timestamp above its root
     root_clock, root_origin, *_ = parent.lineage or Lineage(parent.clock, parent.origin)
-    return Lineage(max(root_clock, clock - MAX_ROOT_AGE), root_origin)
+    root_clock = max(root_clock, clock - MAX_ROOT_AGE)
+    ordinal = min((max(version_of(parent), root_clock) + 1) | 1, clock) if cluster_level(store) >= CURRENT_LEVEL else 0
+    return Lineage(root_clock, root_origin, ordinal=ordinal)
 
 
 def add_flags(lineage: Lineage | None, clock: int, origin: Origin, flags: int) -> Lineage | None:

@@ -35,11 +35,12 @@ def _convert_origin(origin: records.Origin) -> Origin:
 def _get_entry(servicers: Servicers, request: kv_pb2.KeyValueServiceGetRequest, now: float) -> Entry:
     record = servicers.kv.read_record(request.key, now)
     content, dot = record.content, Dot(_convert_origin(record.origin), record.sequence)
-    flags = 0 if record.lineage is None else record.lineage.flags
+    lineage, clock = record.lineage, record.clock
+    flags, version = (0, clock) if lineage is None else (lineage.flags, lineage.ordinal or clock)
     if type(content) is not records.Lease:
-        return Entry(record.slot, content, dot, record.clock, None, False, flags)
+        return Entry(record.slot, content, dot, clock, None, False, flags, version)
     value, expires_at, node_bound, _ = content
-    return Entry(record.slot, value, dot, record.clock, expires_at / 1000 or None, node_bound, flags)
+    return Entry(record.slot, value, dot, clock, expires_at / 1000 or None, node_bound, flags, version)
 
 
 def _get_counter(servicers: Servicers, request: counter_pb2.CounterServiceGetRequest, _now: float) -> int:

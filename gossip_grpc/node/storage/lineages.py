@@ -1,7 +1,7 @@
 """The text form of a record's lineage (core/replica/lineages.py), in the column `lineage` of the table `records`.
 
-Release 0.12.0 knows nothing of the column: it keeps the text of a row, and omits it from the rows that it writes. It
-verifies a row's checksum over the columns that it knows, so the text has a checksum of its own.
+A row's checksum does not cover this column, so the text has a checksum of its own. Release 0.13.0 would misread a
+further word, so the `ordinal` is stored apart: in the row's column `epoch`, and beside the held lineages.
 """
 
 import sqlite3
@@ -14,7 +14,7 @@ from gossip_grpc.core.model.records import Dot, Lineage, Origin
 
 def encode_lineage(lineage: Lineage) -> str:
     """Return the words of a lineage, followed by their checksum. No node ID contains a space."""
-    clock, (node_id, generation), version, renewal, flags = lineage
+    clock, (node_id, generation), version, renewal, flags, _ = lineage
     text = f"{clock} {node_id} {generation}"
     if version is not None:
         text = f"{text} {version.origin.node_id} {version.origin.generation} {version.sequence} {renewal}"

@@ -68,6 +68,7 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
         value, expires_at, ephemeral, lifetime = lease
     if kind is _REGISTER:
         key, value = slot, content if lease is None else value
+        epoch = 0 if record.lineage is None else record.lineage.ordinal
     elif kind in _SHARES:
         origin, epoch = split_actor(slot[1])
         key, about = slot[0], origin_id(origin)
@@ -139,6 +140,8 @@ def decode_row(
     content: Any
     if kind is Kind.REGISTER:
         content = value if expires_at is None else Lease(value, expires_at, bool(ephemeral), lifetime or 0)
+        if epoch and lineage is not None:
+            lineage = lineage._replace(ordinal=unpack(epoch))
     elif kind in _SHARES:
         slot = (key, make_actor(origin(about), unpack(epoch or 0)))
         sums = (unpack(first), unpack(second))

@@ -8,7 +8,7 @@ from typing import Any, cast
 from gossip_grpc.core.crdt.or_set import SortKey, element_from_sort_key
 from gossip_grpc.core.model.changes import CounterUpdate, RegisterUpdate, SetUpdate, Update, UpdateCause
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
-from gossip_grpc.core.model.records import Record, value_of, value_sort_key
+from gossip_grpc.core.model.records import Record, value_of, value_sort_key, version_of
 from gossip_grpc.core.model.sorted_keys import SortedKeys
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1 import counter_pb2, kv_pb2, set_pb2
@@ -156,6 +156,7 @@ class KeyValueView(_PrefixView[RegisterUpdate, str, kv_pb2.KeyValueServiceWatchR
             dot=common.encode_dot(update.record),
             clock=update.record.clock,
             root_clock=_root_clock_of(update.record),
+            version=version_of(update.record),
             resume_token=token,
         )
         if response.ByteSize() > MAX_EVENT_BYTES:
@@ -270,6 +271,7 @@ def _encode_snapshot_entries(records: list[Record]) -> PackedResponses:
     dot, origin, parts = response.dot, None, []
     for record in common.refill_entry(response.entry, records):
         response.key, response.clock, dot.sequence = record.slot, record.clock, record.sequence
+        response.version = response.entry.version
         if record.lineage is not None or response.root_clock:
             response.root_clock = _root_clock_of(record)
         if record.origin is not origin:

@@ -2,10 +2,10 @@
 
 from collections.abc import Sequence
 
-from gossip_grpc.core.model.records import Lease, Record, flags_of, value_of
+from gossip_grpc.core.model.records import Lease, Record, flags_of, value_of, version_of
 from gossip_grpc.gen.gossip.v1 import kv_pb2
 
-ROW_OVERHEAD_BYTES = 60
+ROW_OVERHEAD_BYTES = 70
 """The most bytes of an entry's numbers and lengths in the columns."""
 
 
@@ -45,4 +45,5 @@ def fill_columns(columns: kv_pb2.EntryColumns, records: Sequence[Record]) -> Non
 
     if any(lineages := [record.lineage for record in records]):
         columns.flags.extend(map(flags_of, records))
+        columns.versions.extend(map(version_of, records))
         columns.root_clocks.extend([lineage.root_clock if lineage else 0 for lineage in lineages])

@@ -103,12 +103,10 @@ async def test_a_history_has_no_version_for_a_touch_and_ranks_a_conditional_writ
 async def test_a_mirror_shows_its_own_write_only_while_it_outranks_the_delivered_one(written, delivered, is_shown):
     contents = MirrorContents()
     event = KeyValueEvent(
-        KeyValueEventKind.DELETED, "key", None, None, None, delivered[1], "", "", root_clock=delivered[0]
+        KeyValueEventKind.DELETED, "key", None, None, None, delivered[1], "", "", version=delivered[0]
     )
     contents.apply_batch([event])
-    contents.add_writes(
-        [AcknowledgedWrite("key", "own", Dot(Origin("a", 1), 1), written[1], 0.0, root_clock=written[0])]
-    )
+    contents.add_writes([AcknowledgedWrite("key", "own", Dot(Origin("a", 1), 1), written[1], 0.0, version=written[0])])
     assert (contents.get("key") == "own") is is_shown
 
 

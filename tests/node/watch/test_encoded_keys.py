@@ -31,7 +31,9 @@ from tests.support.samples import A, B, register
 
 VALUES = st.sampled_from(["", "é", b"", b"\xff"])
 CONTENTS = VALUES | st.builds(Lease, VALUES, st.sampled_from([0, 1_799_000_000_123]), st.booleans(), st.just(0))
-LINEAGES = st.none() | st.builds(Lineage, st.just(3), st.just(A), flags=st.sampled_from([0, 2**64 - 1]))
+LINEAGES = st.none() | st.builds(
+    Lineage, st.just(3), st.just(A), ordinal=st.sampled_from([0, 4]), flags=st.sampled_from([0, 2**64 - 1])
+)
 
 
 async def read_keys(client: AsyncClient, prefix: str = "") -> dict[str, Any]:
@@ -203,7 +205,7 @@ def test_columns_and_messages_give_the_same_events(writes: list[Any]) -> None:
     assert chunk.values == {one.key: one.entry.value for one in events if one.entry}
     assert chunk.expiries == {one.key: one.entry.expires_at for one in events if one.entry and one.entry.expires_at}
     assert chunk.versions == {
-        one.key: (*one.dot.origin, one.dot.sequence, one.root_clock, one.clock) for one in events if one.dot
+        one.key: (*one.dot.origin, one.dot.sequence, one.version, one.clock) for one in events if one.dot
     }
 
 

@@ -129,7 +129,10 @@ type Entry struct {
 	// In a linearizable read: the name of the lock whose hold owns the key, which is a session of Consul's API.
 	Owner string `protobuf:"bytes,9,opt,name=owner,proto3" json:"owner,omitempty"`
 	// With `owner`: the token of the hold that it has of the lock with the key's name.
-	OwnerToken    uint64 `protobuf:"varint,10,opt,name=owner_token,json=ownerToken,proto3" json:"owner_token,omitempty"`
+	OwnerToken uint64 `protobuf:"varint,10,opt,name=owner_token,json=ownerToken,proto3" json:"owner_token,omitempty"`
+	// Orders the values of this key: a value that replaces another has a higher version, at every node. Touch keeps it.
+	// Compare this and not `clock`, which falls when a plain write beats a conditional one. 0 from release 0.13.0.
+	Version       uint64 `protobuf:"varint,11,opt,name=version,proto3" json:"version,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -234,6 +237,13 @@ func (x *Entry) GetOwnerToken() uint64 {
 	return 0
 }
 
+func (x *Entry) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 // Many entries, with a list for each field of Entry. A list of numbers or booleans has one item for each key, or none
 // if all would be 0 or false.
 type EntryColumns struct {
@@ -261,7 +271,9 @@ type EntryColumns struct {
 	// As in Entry.
 	Flags []uint64 `protobuf:"varint,11,rep,packed,name=flags,proto3" json:"flags,omitempty"`
 	// As in the response of Watch.
-	RootClocks    []uint64 `protobuf:"varint,12,rep,packed,name=root_clocks,json=rootClocks,proto3" json:"root_clocks,omitempty"`
+	RootClocks []uint64 `protobuf:"varint,12,rep,packed,name=root_clocks,json=rootClocks,proto3" json:"root_clocks,omitempty"`
+	// As in Entry. None if all are equal to `clocks`.
+	Versions      []uint64 `protobuf:"varint,13,rep,packed,name=versions,proto3" json:"versions,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -376,6 +388,13 @@ func (x *EntryColumns) GetFlags() []uint64 {
 func (x *EntryColumns) GetRootClocks() []uint64 {
 	if x != nil {
 		return x.RootClocks
+	}
+	return nil
+}
+
+func (x *EntryColumns) GetVersions() []uint64 {
+	if x != nil {
+		return x.Versions
 	}
 	return nil
 }
@@ -2041,7 +2060,9 @@ type KeyValueServiceApplyResponse struct {
 	// With `return_conflict`: the first condition that has failed. If it is present, nothing was written.
 	Conflict *Conflict `protobuf:"bytes,4,opt,name=conflict,proto3" json:"conflict,omitempty"`
 	// The `root_clock` (see Watch) of each write that has one, by key.
-	RootClocks    map[string]uint64 `protobuf:"bytes,5,rep,name=root_clocks,json=rootClocks,proto3" json:"root_clocks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	RootClocks map[string]uint64 `protobuf:"bytes,5,rep,name=root_clocks,json=rootClocks,proto3" json:"root_clocks,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
+	// The `version` (see Entry) of each write, by key, unless that is the clock of `session`.
+	Versions      map[string]uint64 `protobuf:"bytes,6,rep,name=versions,proto3" json:"versions,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"varint,2,opt,name=value"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -2107,6 +2128,13 @@ func (x *KeyValueServiceApplyResponse) GetConflict() *Conflict {
 func (x *KeyValueServiceApplyResponse) GetRootClocks() map[string]uint64 {
 	if x != nil {
 		return x.RootClocks
+	}
+	return nil
+}
+
+func (x *KeyValueServiceApplyResponse) GetVersions() map[string]uint64 {
+	if x != nil {
+		return x.Versions
 	}
 	return nil
 }
@@ -2242,8 +2270,10 @@ type KeyValueServiceWatchResponse struct {
 	// them on RESET.
 	BatchContinues bool `protobuf:"varint,11,opt,name=batch_continues,json=batchContinues,proto3" json:"batch_continues,omitempty"`
 	// Of a touch, or a conditional write that names the key's earlier version: the clock at which it competes with other
-	// writes. 0 stands for `clock`. Writes of a key rank by this and then by `clock`, so `clock` alone can fall.
+	// writes. 0 stands for `clock`. Use it only in place of a `version` of 0.
 	RootClock uint64 `protobuf:"varint,12,opt,name=root_clock,json=rootClock,proto3" json:"root_clock,omitempty"`
+	// The `version` (see Entry) of that write, which a delete has too. 0 from release 0.13.0.
+	Version uint64 `protobuf:"varint,13,opt,name=version,proto3" json:"version,omitempty"`
 	// In CURRENT and SYNC: the node's sync state.
 	Sync *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
 	// With `allow_batches`: consecutive responses, none of which is a batch. If there are any, ignore all other fields.
@@ -2368,6 +2398,13 @@ func (x *KeyValueServiceWatchResponse) GetRootClock() uint64 {
 	return 0
 }
 
+func (x *KeyValueServiceWatchResponse) GetVersion() uint64 {
+	if x != nil {
+		return x.Version
+	}
+	return 0
+}
+
 func (x *KeyValueServiceWatchResponse) GetSync() *SyncState {
 	if x != nil {
 		return x.Sync
@@ -2393,7 +2430,7 @@ var File_gossip_v1_kv_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xbf\x02\n" +
+	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xd9\x02\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12 \n" +
@@ -2408,7 +2445,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x05owner\x18\t \x01(\tR\x05owner\x12\x1f\n" +
 	"\vowner_token\x18\n" +
 	" \x01(\x04R\n" +
-	"ownerToken\"\xff\x02\n" +
+	"ownerToken\x12\x18\n" +
+	"\aversion\x18\v \x01(\x04R\aversion\"\x9b\x03\n" +
 	"\fEntryColumns\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x17\n" +
 	"\ais_data\x18\x02 \x03(\bR\x06isData\x12\x14\n" +
@@ -2424,7 +2462,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	" \x03(\bR\tnodeBound\x12\x14\n" +
 	"\x05flags\x18\v \x03(\x04R\x05flags\x12\x1f\n" +
 	"\vroot_clocks\x18\f \x03(\x04R\n" +
-	"rootClocks\"\x7f\n" +
+	"rootClocks\x12\x1a\n" +
+	"\bversions\x18\r \x03(\x04R\bversions\"\x7f\n" +
 	"\x19KeyValueServiceGetRequest\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\"\n" +
@@ -2567,7 +2606,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x0freturn_conflict\x18\x06 \x01(\bR\x0ereturnConflict\"D\n" +
 	"\bConflict\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
-	"\x05entry\x18\x02 \x01(\v2\x10.gossip.v1.EntryR\x05entry\"\xdd\x03\n" +
+	"\x05entry\x18\x02 \x01(\v2\x10.gossip.v1.EntryR\x05entry\"\xed\x04\n" +
 	"\x1cKeyValueServiceApplyResponse\x12,\n" +
 	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x125\n" +
 	"\n" +
@@ -2576,11 +2615,15 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\x04dots\x18\x03 \x03(\v21.gossip.v1.KeyValueServiceApplyResponse.DotsEntryR\x04dots\x12/\n" +
 	"\bconflict\x18\x04 \x01(\v2\x13.gossip.v1.ConflictR\bconflict\x12X\n" +
 	"\vroot_clocks\x18\x05 \x03(\v27.gossip.v1.KeyValueServiceApplyResponse.RootClocksEntryR\n" +
-	"rootClocks\x1aG\n" +
+	"rootClocks\x12Q\n" +
+	"\bversions\x18\x06 \x03(\v25.gossip.v1.KeyValueServiceApplyResponse.VersionsEntryR\bversions\x1aG\n" +
 	"\tDotsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12$\n" +
 	"\x05value\x18\x02 \x01(\v2\x0e.gossip.v1.DotR\x05value:\x028\x01\x1a=\n" +
 	"\x0fRootClocksEntry\x12\x10\n" +
+	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\x1a;\n" +
+	"\rVersionsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x04R\x05value:\x028\x01\"\xb1\x02\n" +
 	"\x1bKeyValueServiceWatchRequest\x12\x16\n" +
@@ -2591,7 +2634,7 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"reportSync\x12#\n" +
 	"\rallow_batches\x18( \x01(\bR\fallowBatches\x12>\n" +
 	"\x1bbatch_interval_milliseconds\x18) \x01(\rR\x19batchIntervalMilliseconds\x12#\n" +
-	"\rallow_columns\x18* \x01(\bR\fallowColumns\"\xf9\x04\n" +
+	"\rallow_columns\x18* \x01(\bR\fallowColumns\"\x93\x05\n" +
 	"\x1cKeyValueServiceWatchResponse\x120\n" +
 	"\x04kind\x18\x01 \x01(\x0e2\x1c.gossip.v1.KeyValueEventKindR\x04kind\x12\x10\n" +
 	"\x03key\x18\x02 \x01(\tR\x03key\x12&\n" +
@@ -2606,7 +2649,8 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	" \x01(\v2\x1a.google.protobuf.TimestampR\vobserveTime\x12'\n" +
 	"\x0fbatch_continues\x18\v \x01(\bR\x0ebatchContinues\x12\x1d\n" +
 	"\n" +
-	"root_clock\x18\f \x01(\x04R\trootClock\x12(\n" +
+	"root_clock\x18\f \x01(\x04R\trootClock\x12\x18\n" +
+	"\aversion\x18\r \x01(\x04R\aversion\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\x12=\n" +
 	"\x05batch\x18( \x03(\v2'.gossip.v1.KeyValueServiceWatchResponseR\x05batch\x121\n" +
 	"\acolumns\x18* \x01(\v2\x17.gossip.v1.EntryColumnsR\acolumns*\xe0\x02\n" +
@@ -2652,7 +2696,7 @@ func file_gossip_v1_kv_proto_rawDescGZIP() []byte {
 }
 
 var file_gossip_v1_kv_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
-var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 29)
+var file_gossip_v1_kv_proto_msgTypes = make([]protoimpl.MessageInfo, 30)
 var file_gossip_v1_kv_proto_goTypes = []any{
 	(KeyValueEventKind)(0),                    // 0: gossip.v1.KeyValueEventKind
 	(*Entry)(nil),                             // 1: gossip.v1.Entry
@@ -2684,107 +2728,109 @@ var file_gossip_v1_kv_proto_goTypes = []any{
 	(*KeyValueServiceWatchResponse)(nil),      // 27: gossip.v1.KeyValueServiceWatchResponse
 	nil,                                       // 28: gossip.v1.KeyValueServiceApplyResponse.DotsEntry
 	nil,                                       // 29: gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
-	(*Value)(nil),                             // 30: gossip.v1.Value
-	(*Dot)(nil),                               // 31: gossip.v1.Dot
-	(*timestamppb.Timestamp)(nil),             // 32: google.protobuf.Timestamp
-	(*Origin)(nil),                            // 33: gossip.v1.Origin
-	(*Session)(nil),                           // 34: gossip.v1.Session
-	(Durability)(0),                           // 35: gossip.v1.Durability
-	(*durationpb.Duration)(nil),               // 36: google.protobuf.Duration
-	(*SyncState)(nil),                         // 37: gossip.v1.SyncState
+	nil,                                       // 30: gossip.v1.KeyValueServiceApplyResponse.VersionsEntry
+	(*Value)(nil),                             // 31: gossip.v1.Value
+	(*Dot)(nil),                               // 32: gossip.v1.Dot
+	(*timestamppb.Timestamp)(nil),             // 33: google.protobuf.Timestamp
+	(*Origin)(nil),                            // 34: gossip.v1.Origin
+	(*Session)(nil),                           // 35: gossip.v1.Session
+	(Durability)(0),                           // 36: gossip.v1.Durability
+	(*durationpb.Duration)(nil),               // 37: google.protobuf.Duration
+	(*SyncState)(nil),                         // 38: gossip.v1.SyncState
 }
 var file_gossip_v1_kv_proto_depIdxs = []int32{
-	30, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
-	31, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
-	32, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
-	33, // 3: gossip.v1.EntryColumns.origins:type_name -> gossip.v1.Origin
-	34, // 4: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
-	34, // 5: gossip.v1.KeyValueServiceGetManyRequest.session:type_name -> gossip.v1.Session
+	31, // 0: gossip.v1.Entry.value:type_name -> gossip.v1.Value
+	32, // 1: gossip.v1.Entry.dot:type_name -> gossip.v1.Dot
+	33, // 2: gossip.v1.Entry.expire_time:type_name -> google.protobuf.Timestamp
+	34, // 3: gossip.v1.EntryColumns.origins:type_name -> gossip.v1.Origin
+	35, // 4: gossip.v1.KeyValueServiceGetRequest.session:type_name -> gossip.v1.Session
+	35, // 5: gossip.v1.KeyValueServiceGetManyRequest.session:type_name -> gossip.v1.Session
 	1,  // 6: gossip.v1.KeyValueServiceGetManyResponse.entries:type_name -> gossip.v1.Entry
-	34, // 7: gossip.v1.KeyValueServiceGetManyResponse.session:type_name -> gossip.v1.Session
+	35, // 7: gossip.v1.KeyValueServiceGetManyResponse.session:type_name -> gossip.v1.Session
 	1,  // 8: gossip.v1.KeyValueServiceGetResponse.entry:type_name -> gossip.v1.Entry
-	34, // 9: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
-	30, // 10: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
-	34, // 11: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
-	35, // 12: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
-	36, // 13: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
-	34, // 14: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
-	35, // 15: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
-	32, // 16: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
-	34, // 17: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
-	35, // 18: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
-	34, // 19: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
-	35, // 20: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
-	36, // 21: gossip.v1.KeyValueServiceTouchRequest.ttl:type_name -> google.protobuf.Duration
-	34, // 22: gossip.v1.KeyValueServiceTouchRequest.session:type_name -> gossip.v1.Session
-	35, // 23: gossip.v1.KeyValueServiceTouchRequest.durability:type_name -> gossip.v1.Durability
-	34, // 24: gossip.v1.KeyValueServiceTouchResponse.session:type_name -> gossip.v1.Session
-	35, // 25: gossip.v1.KeyValueServiceTouchResponse.durability:type_name -> gossip.v1.Durability
-	32, // 26: gossip.v1.KeyValueServiceTouchResponse.expire_time:type_name -> google.protobuf.Timestamp
-	34, // 27: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
+	35, // 9: gossip.v1.KeyValueServiceGetResponse.session:type_name -> gossip.v1.Session
+	31, // 10: gossip.v1.KeyValueServicePutRequest.value:type_name -> gossip.v1.Value
+	35, // 11: gossip.v1.KeyValueServicePutRequest.session:type_name -> gossip.v1.Session
+	36, // 12: gossip.v1.KeyValueServicePutRequest.durability:type_name -> gossip.v1.Durability
+	37, // 13: gossip.v1.KeyValueServicePutRequest.ttl:type_name -> google.protobuf.Duration
+	35, // 14: gossip.v1.KeyValueServicePutResponse.session:type_name -> gossip.v1.Session
+	36, // 15: gossip.v1.KeyValueServicePutResponse.durability:type_name -> gossip.v1.Durability
+	33, // 16: gossip.v1.KeyValueServicePutResponse.expire_time:type_name -> google.protobuf.Timestamp
+	35, // 17: gossip.v1.KeyValueServiceDeleteRequest.session:type_name -> gossip.v1.Session
+	36, // 18: gossip.v1.KeyValueServiceDeleteRequest.durability:type_name -> gossip.v1.Durability
+	35, // 19: gossip.v1.KeyValueServiceDeleteResponse.session:type_name -> gossip.v1.Session
+	36, // 20: gossip.v1.KeyValueServiceDeleteResponse.durability:type_name -> gossip.v1.Durability
+	37, // 21: gossip.v1.KeyValueServiceTouchRequest.ttl:type_name -> google.protobuf.Duration
+	35, // 22: gossip.v1.KeyValueServiceTouchRequest.session:type_name -> gossip.v1.Session
+	36, // 23: gossip.v1.KeyValueServiceTouchRequest.durability:type_name -> gossip.v1.Durability
+	35, // 24: gossip.v1.KeyValueServiceTouchResponse.session:type_name -> gossip.v1.Session
+	36, // 25: gossip.v1.KeyValueServiceTouchResponse.durability:type_name -> gossip.v1.Durability
+	33, // 26: gossip.v1.KeyValueServiceTouchResponse.expire_time:type_name -> google.protobuf.Timestamp
+	35, // 27: gossip.v1.KeyValueServiceListRequest.session:type_name -> gossip.v1.Session
 	1,  // 28: gossip.v1.KeyValueServiceListResponse.entries:type_name -> gossip.v1.Entry
 	2,  // 29: gossip.v1.KeyValueServiceListResponse.columns:type_name -> gossip.v1.EntryColumns
-	30, // 30: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
-	36, // 31: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
+	31, // 30: gossip.v1.PutManyEntry.value:type_name -> gossip.v1.Value
+	37, // 31: gossip.v1.PutManyEntry.ttl:type_name -> google.protobuf.Duration
 	15, // 32: gossip.v1.KeyValueServicePutManyRequest.entries:type_name -> gossip.v1.PutManyEntry
-	34, // 33: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
-	35, // 34: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
-	34, // 35: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
-	35, // 36: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
+	35, // 33: gossip.v1.KeyValueServicePutManyRequest.session:type_name -> gossip.v1.Session
+	36, // 34: gossip.v1.KeyValueServicePutManyRequest.durability:type_name -> gossip.v1.Durability
+	35, // 35: gossip.v1.KeyValueServicePutManyResponse.session:type_name -> gossip.v1.Session
+	36, // 36: gossip.v1.KeyValueServicePutManyResponse.durability:type_name -> gossip.v1.Durability
 	18, // 37: gossip.v1.KeyValueServiceDeleteManyRequest.entries:type_name -> gossip.v1.DeleteManyEntry
-	34, // 38: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
-	35, // 39: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
-	34, // 40: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
-	35, // 41: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
-	31, // 42: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
-	30, // 43: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
-	36, // 44: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
-	32, // 45: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
+	35, // 38: gossip.v1.KeyValueServiceDeleteManyRequest.session:type_name -> gossip.v1.Session
+	36, // 39: gossip.v1.KeyValueServiceDeleteManyRequest.durability:type_name -> gossip.v1.Durability
+	35, // 40: gossip.v1.KeyValueServiceDeleteManyResponse.session:type_name -> gossip.v1.Session
+	36, // 41: gossip.v1.KeyValueServiceDeleteManyResponse.durability:type_name -> gossip.v1.Durability
+	32, // 42: gossip.v1.Condition.dot:type_name -> gossip.v1.Dot
+	31, // 43: gossip.v1.ApplyPut.value:type_name -> gossip.v1.Value
+	37, // 44: gossip.v1.ApplyPut.ttl:type_name -> google.protobuf.Duration
+	33, // 45: gossip.v1.ApplyPut.expire_time:type_name -> google.protobuf.Timestamp
 	21, // 46: gossip.v1.KeyValueServiceApplyRequest.conditions:type_name -> gossip.v1.Condition
 	22, // 47: gossip.v1.KeyValueServiceApplyRequest.puts:type_name -> gossip.v1.ApplyPut
-	34, // 48: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
-	35, // 49: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
+	35, // 48: gossip.v1.KeyValueServiceApplyRequest.session:type_name -> gossip.v1.Session
+	36, // 49: gossip.v1.KeyValueServiceApplyRequest.durability:type_name -> gossip.v1.Durability
 	1,  // 50: gossip.v1.Conflict.entry:type_name -> gossip.v1.Entry
-	34, // 51: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
-	35, // 52: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
+	35, // 51: gossip.v1.KeyValueServiceApplyResponse.session:type_name -> gossip.v1.Session
+	36, // 52: gossip.v1.KeyValueServiceApplyResponse.durability:type_name -> gossip.v1.Durability
 	28, // 53: gossip.v1.KeyValueServiceApplyResponse.dots:type_name -> gossip.v1.KeyValueServiceApplyResponse.DotsEntry
 	24, // 54: gossip.v1.KeyValueServiceApplyResponse.conflict:type_name -> gossip.v1.Conflict
 	29, // 55: gossip.v1.KeyValueServiceApplyResponse.root_clocks:type_name -> gossip.v1.KeyValueServiceApplyResponse.RootClocksEntry
-	34, // 56: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
-	0,  // 57: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
-	1,  // 58: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
-	30, // 59: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
-	31, // 60: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
-	32, // 61: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
-	37, // 62: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	27, // 63: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
-	2,  // 64: gossip.v1.KeyValueServiceWatchResponse.columns:type_name -> gossip.v1.EntryColumns
-	31, // 65: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
-	3,  // 66: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
-	4,  // 67: gossip.v1.KeyValueService.GetMany:input_type -> gossip.v1.KeyValueServiceGetManyRequest
-	7,  // 68: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
-	9,  // 69: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
-	11, // 70: gossip.v1.KeyValueService.Touch:input_type -> gossip.v1.KeyValueServiceTouchRequest
-	13, // 71: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
-	16, // 72: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
-	19, // 73: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
-	23, // 74: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
-	26, // 75: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
-	6,  // 76: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
-	5,  // 77: gossip.v1.KeyValueService.GetMany:output_type -> gossip.v1.KeyValueServiceGetManyResponse
-	8,  // 78: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
-	10, // 79: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
-	12, // 80: gossip.v1.KeyValueService.Touch:output_type -> gossip.v1.KeyValueServiceTouchResponse
-	14, // 81: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
-	17, // 82: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
-	20, // 83: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
-	25, // 84: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
-	27, // 85: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
-	76, // [76:86] is the sub-list for method output_type
-	66, // [66:76] is the sub-list for method input_type
-	66, // [66:66] is the sub-list for extension type_name
-	66, // [66:66] is the sub-list for extension extendee
-	0,  // [0:66] is the sub-list for field type_name
+	30, // 56: gossip.v1.KeyValueServiceApplyResponse.versions:type_name -> gossip.v1.KeyValueServiceApplyResponse.VersionsEntry
+	35, // 57: gossip.v1.KeyValueServiceWatchRequest.session:type_name -> gossip.v1.Session
+	0,  // 58: gossip.v1.KeyValueServiceWatchResponse.kind:type_name -> gossip.v1.KeyValueEventKind
+	1,  // 59: gossip.v1.KeyValueServiceWatchResponse.entry:type_name -> gossip.v1.Entry
+	31, // 60: gossip.v1.KeyValueServiceWatchResponse.old_value:type_name -> gossip.v1.Value
+	32, // 61: gossip.v1.KeyValueServiceWatchResponse.dot:type_name -> gossip.v1.Dot
+	33, // 62: gossip.v1.KeyValueServiceWatchResponse.observe_time:type_name -> google.protobuf.Timestamp
+	38, // 63: gossip.v1.KeyValueServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	27, // 64: gossip.v1.KeyValueServiceWatchResponse.batch:type_name -> gossip.v1.KeyValueServiceWatchResponse
+	2,  // 65: gossip.v1.KeyValueServiceWatchResponse.columns:type_name -> gossip.v1.EntryColumns
+	32, // 66: gossip.v1.KeyValueServiceApplyResponse.DotsEntry.value:type_name -> gossip.v1.Dot
+	3,  // 67: gossip.v1.KeyValueService.Get:input_type -> gossip.v1.KeyValueServiceGetRequest
+	4,  // 68: gossip.v1.KeyValueService.GetMany:input_type -> gossip.v1.KeyValueServiceGetManyRequest
+	7,  // 69: gossip.v1.KeyValueService.Put:input_type -> gossip.v1.KeyValueServicePutRequest
+	9,  // 70: gossip.v1.KeyValueService.Delete:input_type -> gossip.v1.KeyValueServiceDeleteRequest
+	11, // 71: gossip.v1.KeyValueService.Touch:input_type -> gossip.v1.KeyValueServiceTouchRequest
+	13, // 72: gossip.v1.KeyValueService.List:input_type -> gossip.v1.KeyValueServiceListRequest
+	16, // 73: gossip.v1.KeyValueService.PutMany:input_type -> gossip.v1.KeyValueServicePutManyRequest
+	19, // 74: gossip.v1.KeyValueService.DeleteMany:input_type -> gossip.v1.KeyValueServiceDeleteManyRequest
+	23, // 75: gossip.v1.KeyValueService.Apply:input_type -> gossip.v1.KeyValueServiceApplyRequest
+	26, // 76: gossip.v1.KeyValueService.Watch:input_type -> gossip.v1.KeyValueServiceWatchRequest
+	6,  // 77: gossip.v1.KeyValueService.Get:output_type -> gossip.v1.KeyValueServiceGetResponse
+	5,  // 78: gossip.v1.KeyValueService.GetMany:output_type -> gossip.v1.KeyValueServiceGetManyResponse
+	8,  // 79: gossip.v1.KeyValueService.Put:output_type -> gossip.v1.KeyValueServicePutResponse
+	10, // 80: gossip.v1.KeyValueService.Delete:output_type -> gossip.v1.KeyValueServiceDeleteResponse
+	12, // 81: gossip.v1.KeyValueService.Touch:output_type -> gossip.v1.KeyValueServiceTouchResponse
+	14, // 82: gossip.v1.KeyValueService.List:output_type -> gossip.v1.KeyValueServiceListResponse
+	17, // 83: gossip.v1.KeyValueService.PutMany:output_type -> gossip.v1.KeyValueServicePutManyResponse
+	20, // 84: gossip.v1.KeyValueService.DeleteMany:output_type -> gossip.v1.KeyValueServiceDeleteManyResponse
+	25, // 85: gossip.v1.KeyValueService.Apply:output_type -> gossip.v1.KeyValueServiceApplyResponse
+	27, // 86: gossip.v1.KeyValueService.Watch:output_type -> gossip.v1.KeyValueServiceWatchResponse
+	77, // [77:87] is the sub-list for method output_type
+	67, // [67:77] is the sub-list for method input_type
+	67, // [67:67] is the sub-list for extension type_name
+	67, // [67:67] is the sub-list for extension extendee
+	0,  // [0:67] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_kv_proto_init() }
@@ -2804,7 +2850,7 @@ func file_gossip_v1_kv_proto_init() {
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_kv_proto_rawDesc), len(file_gossip_v1_kv_proto_rawDesc)),
 			NumEnums:      1,
-			NumMessages:   29,
+			NumMessages:   30,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

@@ -23,7 +23,7 @@ def record_rank(record: Record) -> tuple[Any, ...]:
     timestamp = (record.clock, record.origin.node_id, record.origin.generation)
     if record.kind is Kind.REGISTER:
         value = "" if record.is_lease else value_of(record)  # a released lease has lost its value
-        root_clock, root_origin, version, renewal, _ = record.lineage or (record.clock, record.origin, None, 0, 0)
+        root_clock, root_origin, version, renewal, *_ = record.lineage or (record.clock, record.origin, None, 0)
         lineage = (root_clock, root_origin, record.clock, version.origin if version else record.origin, renewal)
         return (*lineage, *timestamp, value is not None, isinstance(value, str), value or "")
     if record.kind is Kind.COUNTER_SHARE:

@@ -99,6 +99,7 @@ public final class Transaction {
     var written = new LinkedHashMap<String, Entry>();
     for (ApplyPut put : request.getPutsList()) {
       var entry = Entry.newBuilder().setKey(put.getKey()).setValue(put.getValue()).setClock(response.getSession().getClock());
+      entry.setVersion(response.getVersionsOrDefault(put.getKey(), entry.getClock()));
       Optional.ofNullable(response.getDotsMap().get(put.getKey())).ifPresent(entry::setDot);
       if (put.hasTtl()) {
         Instant end = Instant.now().plus(Times.toDuration(put.getTtl()));
