@@ -162,7 +162,7 @@ def lose_most_volumes():
         wait_until(lambda pod=pod: read_status(pod).get("ready", False))
     for pod in FIRST_PODS:
         error = kubectl("exec", pod, "--", "gossip-grpc", "kv", "create", "after", pod, fails=True)
-        assert f"lack the disks of {', '.join(lost)}" in " ".join(error.split()), error
+        assert f"have lost their disks: {', '.join(lost)}" in " ".join(error.split()), error
     print(error, flush=True)
     print(ask(survivor, "members", "forget", "--absent"), flush=True)
     ask(lost[0], "kv", "create", "after", "forgotten", "--timeout=1m")

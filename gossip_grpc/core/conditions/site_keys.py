@@ -26,6 +26,7 @@ class SiteKeys:
         self._rules = rules
         self._revision: int | None = None
         self._overlaps: dict[str, str] = {}
+        self._claims: tuple[object, dict[str, bool]] = None, {}
 
     @property
     def overlaps(self) -> dict[str, str]:
@@ -47,6 +48,40 @@ class SiteKeys:
     def is_decided(self, key: str) -> bool:
         """Whether this site alone decides a key."""
         return key.startswith(self.prefixes) and not key.startswith(tuple(self.overlaps))
+
+    def list_homes(self, permitted: Iterable[str]) -> list[str]:
+        """Return the parts of some prefixes that this site alone decides. Only a voter needs the setting."""
+        members, overlaps = self._store.members(), tuple(self.overlaps)
+        voters = (member_of(members[name]) for name in self._rules.view.asked if name in members)
+        own = sorted({prefix for one in voters for prefix in one.conditional_prefixes} or self.prefixes)
+        homes = (
+            max(one, other) for one in permitted for other in own if one.startswith(other) or other.startswith(one)
+        )
+        return [home for home in homes if not home.startswith(overlaps)]
+
+    @property
+    def claims(self) -> dict[str, bool]:
+        """The prefixes that any site announces, each with whether a majority of its announcers is reachable."""
+        if self._claims[0] != (key := (self._quorum.revision, is_reached := not self._rules.list_unreached())):
+            counts: dict[str, list[bool]] = {}
+            for name, record in self._store.members().items():
+                member, is_remote = member_of(record), self._rules.is_remote(name)
+                for prefix in () if member.is_final or not is_remote else member.conditional_prefixes:
+                    counts.setdefault(prefix, []).append(not self._rules.is_gone(name))
+            remote = {prefix: 2 * sum(running) > len(running) for prefix, running in counts.items()}
+            self._claims = key, remote | dict.fromkeys(self.list_homes([""]), is_reached)
+        return self._claims[1]
+
+    def is_claimed(self, name: str) -> bool:
+        """Whether any site decides a lock. No member would end the holds of a site that has closed, so none counts.
+
+        Their records stay, because a site whose members were reaped during an outage may return.
+        """
+        return name.startswith(tuple(self.claims))
+
+    def is_confirmed(self, name: str) -> bool:
+        """Whether the voters that would end the holds of a lock are running, as far as this node can tell."""
+        return any(is_reached and name.startswith(prefix) for prefix, is_reached in self.claims.items())
 
     def check_keys(self, keys: Iterable[str]) -> None:
         """Reject the keys of a change unless this site alone decides all of them.

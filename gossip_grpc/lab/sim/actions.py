@@ -9,6 +9,7 @@ from xxhash import xxh3_64_intdigest
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.changes import ChangeReader
+from gossip_grpc.core.model.promise import Standing
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.node.identity import generation_after
 from gossip_grpc.core.node.leaving import LEAVE_RETRY_INTERVAL
@@ -27,6 +28,7 @@ from gossip_grpc.lab.sim.scenario import (
     OPERATOR_VERBS,
     SERIES_VERBS,
     SERVICE_VERBS,
+    SESSION_VERB,
     Action,
     RepeatedAction,
     Schedule,
@@ -62,7 +64,7 @@ class Simulation(World):
         self.copies: CopiesWorkload | None = None
         if any(action.verb in COPY_VERBS for action in schedule.actions):
             self.copies = workload.CopiesWorkload(self, lambda host: self.apply(Action(0.0, "leave", (host.name,))))
-        has_conditions = any(action.verb in (*CONDITION_VERBS, HOLD_VERB) for action in schedule.actions)
+        has_conditions = any(action.verb in (*CONDITION_VERBS, HOLD_VERB, SESSION_VERB) for action in schedule.actions)
         self.conditions = ConditionsWorkload(self) if has_conditions else None
         for action in schedule.actions:
             self.events.at(action.time, self.apply, action)
@@ -79,7 +81,7 @@ class Simulation(World):
             self.services.apply(action)
         elif self.copies is not None and action.verb in COPY_VERBS:
             self.copies.apply(action)
-        elif self.conditions is not None and action.verb in (*CONDITION_VERBS, HOLD_VERB):
+        elif self.conditions is not None and action.verb in (*CONDITION_VERBS, HOLD_VERB, SESSION_VERB):
             self.conditions.apply(action)
         elif action.verb in OPERATOR_VERBS:
             apply_operator_action(self, action)
@@ -169,6 +171,8 @@ class Simulation(World):
         store = host.load_store(self.now, origin)
         if unmarked:
             self.history.record_rollback(origin, store.coverage.sequence(origin))
+        else:
+            store.promise = store.promise._replace(standing=Standing.RESTORED)
         self._start_host(host, store, restored=True)
 
     def _on_pause(self, action: Action) -> None:

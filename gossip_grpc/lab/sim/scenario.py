@@ -48,7 +48,7 @@ COPY_VERBS = ("write", "write-event", "wait-for-copies", "retire")
 CONDITION_VERBS = ("update", "update-if", "create", "remove", "transfer", "read-many")
 """The actions of conditions/workload.py."""
 
-HOLD_VERB = "lock"
+HOLD_VERB, SESSION_VERB = "lock", "session"
 """The action of conditions/locks.py."""
 
 OPERATOR_VERBS = ("declare", "reload", "claim", "move", "readdress", "resolve", "forget-absent")

@@ -30,6 +30,7 @@ from gossip_grpc.lab.sim.scenario import (
     HOLD_VERB,
     NON_VOTER,
     SERIES_VERBS,
+    SESSION_VERB,
     Action,
     ClockKind,
     ClusterSpec,
@@ -585,6 +586,17 @@ def _write_hold(action: Action) -> Iterable[str]:
     return filter(None, words)
 
 
+def _read_session(parser: _ScenarioParser) -> _Read:
+    node, key = parser.take_node(), parser.take_text("a key")
+    seconds, deletes = parser.take_value("a duration", spelling.read_duration), parser.accept_keyword("delete")
+    return (node,), (key, seconds, deletes, next(filter(parser.accept_keyword, ("release", "abandon", "long")), ""))
+
+
+def _write_session(action: Action) -> Iterable[str]:
+    key, seconds, deletes, option = action.args
+    return filter(None, [*action.nodes, key, spelling.write_duration(seconds), "delete" * deletes, option])
+
+
 def _write_conditional(action: Action) -> Iterable[str]:
     is_required, *keys = action.args
     return *action.nodes, *keys, *(["required"] if is_required else [])
@@ -687,6 +699,7 @@ _VERBS = {
         _node_value_reader("a timeout", spelling.read_duration), _write_valued(spelling.write_duration)
     ),
     HOLD_VERB: _ActionCodec(_read_hold, _write_hold),
+    SESSION_VERB: _ActionCodec(_read_session, _write_session),
     **dict.fromkeys(CONDITION_VERBS, _ActionCodec(_read_conditional, _write_conditional)),
     **dict.fromkeys(
         ("declare", "reload", "resolve"), _ActionCodec(lambda parser: (parser.take_nodes(), ()), _write_nodes)

@@ -5,7 +5,7 @@
 | `promise` | the holder, the range and the voters |
 | `held` | the position of the held group, and the node's standing |
 | `held_records` | the records of that group. They may be large, so only a change rewrites them |
-| `held_lineages` | their lineages, by write ID, because release 0.12.0 replaces only the records |
+| `held_lineages` | their lineages by write ID, and the ordinals of those |
 
 The first two also have the running time of their commit. A row with another time than the head's is outdated.
 """
@@ -16,7 +16,7 @@ from base64 import b64decode, b64encode
 from typing import Any
 
 from gossip_grpc.core.model.promise import Group, Promise, SiteVoters, Standing
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, make_record, value_of
+from gossip_grpc.core.model.records import Dot, Kind, Lease, Origin, Record, make_record, value_of, version_of
 from gossip_grpc.node.storage.lineages import decode_lineage, encode_lineage
 from gossip_grpc.node.storage.schema import Head, write_meta
 
@@ -37,6 +37,7 @@ def write_held_records(connection: sqlite3.Connection, records: tuple[Record, ..
     """Replace the held records. Call this within the transaction that writes their position."""
     write_meta(connection, "held_records", _encode(list(map(_to_row, records))))
     lineages = {str(record.dot): encode_lineage(record.lineage) for record in records if record.lineage is not None}
+    lineages |= {f"{one.dot} ordinal": str(version_of(one)) for one in records if one.lineage and one.lineage.ordinal}
     if lineages:
         write_meta(connection, "held_lineages", _encode(lineages))
 
@@ -48,6 +49,8 @@ def read_promise(connection: sqlite3.Connection, head: Head) -> Promise:
         ValueError: a row is damaged.
     """
     promise = _NO_PROMISE
+    if head.restored and connection.execute("SELECT 1 FROM records WHERE kind = ?", (int(Kind.MEMBER),)).fetchone():
+        return Promise(standing=Standing.RESTORED)  # a copy for another cluster has no members
     try:
         if fields := _decode_if_current(head.promise, head):
             holder, floor, ceiling, (clock, *sets) = fields[1:]
@@ -80,6 +83,6 @@ def _from_row(row: list[Any], lineages: dict[str, str]) -> Record:
     value = b64decode(encoded[0]) if isinstance(encoded, list) else encoded
     content = Lease(value, *lease) if lease else value
     origin = Origin(node_id, generation)
-    text = lineages.get(str(Dot(origin, sequence)))
-    lineage = None if text is None else decode_lineage(text)
+    text = lineages.get(str(dot := Dot(origin, sequence)))
+    lineage = None if text is None else decode_lineage(text)._replace(ordinal=int(lineages.get(f"{dot} ordinal", 0)))
     return make_record(Kind.REGISTER, key, origin, sequence, clock, content, lineage)

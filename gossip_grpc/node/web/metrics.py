@@ -27,7 +27,8 @@ from prometheus_client.utils import floatToGoString
 
 from gossip_grpc.common.responses import DEPARTED_SECONDS
 from gossip_grpc.core.conditions.decider import join_names
-from gossip_grpc.core.conditions.locks import decode_hold, parse_hold_key
+from gossip_grpc.core.conditions.locks import decode_hold, iter_hold_records, parse_hold_key
+from gossip_grpc.core.conditions.owners import OWNER
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.members.membership import MemberState
@@ -36,7 +37,6 @@ from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.server.diagnostics.absent import list_down_voters
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.running_node import RunningNode
-from gossip_grpc.node.server.servicers.locks import iter_hold_records
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.node_settings import SETTINGS
 from gossip_grpc.version import __version__
@@ -283,6 +283,8 @@ class _NodeCollector:
         text = "The locks that a client holds, for the first ones by name. A secured node leaves `name` empty."
         held = GaugeMetricFamily("gossip_lock_held", text, labels=["name", "client"])
         is_secured = self._is_secured()
+        is_claimed = self._node.engine.conditions.keys.is_claimed
+        holds = (one for one in holds if one[1].holder != OWNER and is_claimed(one[0]))  # each session has a new name
         counts = Counter(("" if is_secured else name, hold.client) for name, hold in holds)
         for labels, count in islice(counts.items(), MAX_LABELLED_SERIES):
             held.add_metric(labels, count)

@@ -9,6 +9,7 @@ from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.node.server.diagnostics.absent import list_voter_problems
 from gossip_grpc.node.server.diagnostics.conditions import list_condition_problems, list_voter_advice
 
 A, B = Origin("a", 1), Origin("b", 1)
@@ -103,7 +104,9 @@ def creation(key):
 
 def describe_problems(world, name):
     host = world.hosts[name]
-    return " ".join(list_condition_problems(host.engine, host.monotonic_time(world.now)))
+    return " ".join(
+        [*list_voter_problems(host.engine), *list_condition_problems(host.engine, host.monotonic_time(world.now))]
+    )
 
 
 def describe_advice(world, name):

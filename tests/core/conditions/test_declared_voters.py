@@ -38,7 +38,7 @@ def test_a_site_begins_only_with_all_listed_nodes():
     for name in ("n1", "n2"):
         error = reject(world, name)
         assert error.reason == Reason.NO_MAJORITY
-        assert "lack the disks of n3" in str(error)
+        assert "1 of 3 voters is down: n3" in str(error)
         assert "members forget --absent" in describe_problems(world, name)
     act(world, "restart n3")
     assert finish(world, 40.0) == [ACKNOWLEDGED]
@@ -74,7 +74,7 @@ def test_new_disks_are_no_quorum_even_with_all_names():
     world = play(f"{DECLARED}; {wipe(3, 'n2', 'n3')}", 20.0)
     for name in NAMES:
         assert update_now(world, name) == Reason.NO_MAJORITY
-        assert "lack the disks of n2, n3" in describe_problems(world, name)
+        assert "2 of 3 voters have lost their disks: n2, n3" in describe_problems(world, name)
 
 
 @pytest.mark.parametrize(
@@ -87,13 +87,16 @@ def test_no_error_advises_forgetting_voters_that_may_only_be_restarting(stops):
     assert error.reason == Reason.NO_MAJORITY
     assert "may only be restarting" in str(error)
     assert "forget" not in str(error)
-    assert "wait for any that is restarting" in describe_problems(world, "n1")
+    for text in (str(error), describe_problems(world, "n1")):
+        assert "2 of 3 voters are down: n2, n3" in text
+        assert "disk" not in text
 
 
 def test_the_advice_is_to_start_a_stopped_voter_before_forgetting_a_lost_one():
     world = play(f"{DECLARED}; at 3s crash n2 disk; {wipe(3, 'n3')}", 20.0)
-    advice = "lack the disks of n2, n3. Start each node that still has its disk, which may be enough"
-    assert advice in describe_problems(world, "n1")
+    problems = describe_problems(world, "n1")
+    assert "1 of 3 voters is down: n2, and 1 of 3 voters has lost its disk: n3" in problems
+    assert "Start each node that still has its disk, which may be enough" in problems
     act(world, "restart n2")
     world.run_until(world.now + 10.0)
     assert update_now(world, "n1") == ACKNOWLEDGED
@@ -173,7 +176,7 @@ def test_a_vote_survives_a_crash_after_each_commit_at_a_new_address():
 def test_a_restored_backup_has_no_vote():
     world = play(f"{DECLARED}; at 2s snapshot n1; at 3s crash n1; at 3s crash n2 disk; at 4s restore n1", 20.0)
     assert update_now(world, "n3") == Reason.NO_MAJORITY
-    assert "lack the disks of n1, n2" in describe_problems(world, "n1")
+    assert "1 of 3 voters has lost its disk: n1" in describe_problems(world, "n1")
 
 
 # Forgetting

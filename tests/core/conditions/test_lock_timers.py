@@ -72,7 +72,7 @@ def test_a_member_that_has_not_noticed_a_rival_honours_its_renewals(world, monke
     world.run_until(7.0)
     rival = world.hosts["n2"].engine.conditions
     with monkeypatch.context() as patch:
-        patch.setattr(rival, "route_call", lambda: "n2")
+        patch.setattr(rival, "route_call", lambda **_: "n2")
         patch.setattr(rival.order, "select_member", lambda: "n2")
         renewal = renew(world, {"job": hold}, "n2")
         wait_until(world, lambda: renewal.outcome is Outcome.CONFIRMED)

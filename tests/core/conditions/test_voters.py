@@ -222,7 +222,7 @@ def test_an_unlisted_node_learns_and_obeys_the_voters_even_after_it_has_reaped_t
     assert describe_problems(world, "n1") == ""
     world.run_until(80.0)
     assert list(world.hosts["n4"].store.members()) == ["n4"]
-    assert "lack the disks of n1, n2, n3" in describe_problems(world, "n4")
+    assert "3 of 3 voters are down: n1, n2, n3" in describe_problems(world, "n4")
     assert finish(world, 100.0) == [ACKNOWLEDGED, Reason.NO_MAJORITY]
 
 
@@ -244,7 +244,7 @@ def test_a_restored_node_needs_the_voters_that_had_stopped_before_its_backup_unt
     backup = "at 2s leave n2 disk; at 4s leave n3 disk; at 8s snapshot n1; at 9s crash n1; at 10s restore n1"
     calls = "at 25s update n1 list; at 32s update n1 list"
     world = play(f"{DECLARED}; {backup}; at 21s join n4 via n1 non-voter; {calls}", 31.0)
-    assert "lack the disks of n2, n3" in describe_problems(world, "n1")
+    assert "are down: n2, n3" in describe_problems(world, "n1")
     for name in ("n2", "n3"):
         world.hosts["n1"].engine.forget_member(name, world.now)
     assert finish(world, 38.0) == [Reason.NO_MAJORITY, ACKNOWLEDGED]
@@ -271,7 +271,7 @@ def test_a_replacement_comes_in_sync_although_its_site_has_no_quorum():
     )
     assert world.hosts["n4"].engine.sync_state.is_in_sync
     assert not world.hosts["n4"].engine.conditions.rules.has_vote()
-    assert "lack the disks of n1, n2" in describe_problems(world, "n4")
+    assert "voters are down: n1, n2" in describe_problems(world, "n4")
 
 
 def test_a_vote_does_not_count_while_most_voters_are_stopped():

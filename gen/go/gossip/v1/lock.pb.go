@@ -23,6 +23,67 @@ const (
 	_ = protoimpl.EnforceVersion(protoimpl.MaxVersion - 20)
 )
 
+// What a hold is to a Consul session.
+type SessionRole int32
+
+const (
+	// Not used.
+	SessionRole_SESSION_ROLE_UNSPECIFIED SessionRole = 0
+	// The session itself.
+	SessionRole_SESSION_ROLE_SESSION SessionRole = 1
+	// The session has acquired the key with the lock's name.
+	SessionRole_SESSION_ROLE_KEY SessionRole = 2
+	// The session has ended, and its lock delay keeps the key from other sessions.
+	SessionRole_SESSION_ROLE_LOCK_DELAY SessionRole = 3
+	// The site may have forgotten sessions, so none is renewed or acquires a key until an operator ends this hold.
+	SessionRole_SESSION_ROLE_SUSPENSION SessionRole = 4
+)
+
+// Enum value maps for SessionRole.
+var (
+	SessionRole_name = map[int32]string{
+		0: "SESSION_ROLE_UNSPECIFIED",
+		1: "SESSION_ROLE_SESSION",
+		2: "SESSION_ROLE_KEY",
+		3: "SESSION_ROLE_LOCK_DELAY",
+		4: "SESSION_ROLE_SUSPENSION",
+	}
+	SessionRole_value = map[string]int32{
+		"SESSION_ROLE_UNSPECIFIED": 0,
+		"SESSION_ROLE_SESSION":     1,
+		"SESSION_ROLE_KEY":         2,
+		"SESSION_ROLE_LOCK_DELAY":  3,
+		"SESSION_ROLE_SUSPENSION":  4,
+	}
+)
+
+func (x SessionRole) Enum() *SessionRole {
+	p := new(SessionRole)
+	*p = x
+	return p
+}
+
+func (x SessionRole) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (SessionRole) Descriptor() protoreflect.EnumDescriptor {
+	return file_gossip_v1_lock_proto_enumTypes[0].Descriptor()
+}
+
+func (SessionRole) Type() protoreflect.EnumType {
+	return &file_gossip_v1_lock_proto_enumTypes[0]
+}
+
+func (x SessionRole) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use SessionRole.Descriptor instead.
+func (SessionRole) EnumDescriptor() ([]byte, []int) {
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{0}
+}
+
 // One period in which a holder has a lock, or one place of a semaphore.
 type Hold struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -41,12 +102,16 @@ type Hold struct {
 	Place uint32 `protobuf:"varint,6,opt,name=place,proto3" json:"place,omitempty"`
 	// The most holds that the lock may have while this one lasts. 0 from release 0.12.0, which means 1.
 	Limit uint32 `protobuf:"varint,7,opt,name=limit,proto3" json:"limit,omitempty"`
-	// When the hold was granted, by the deciding member's wall clock. Only GetLock and ListLocks report it, and not while
-	// a voter runs release 0.12.0.
+	// When the hold was granted, by the deciding member's wall clock. Only GetLock and ListLocks report it.
 	AcquireTime *timestamppb.Timestamp `protobuf:"bytes,8,opt,name=acquire_time,json=acquireTime,proto3" json:"acquire_time,omitempty"`
 	// How many clients wait for the lock. Only ListLocks reports it, and only if the lock's deciding member is at the
 	// connected node's site and responds within half a second.
-	Waiters       *uint32 `protobuf:"varint,9,opt,name=waiters,proto3,oneof" json:"waiters,omitempty"`
+	Waiters *uint32 `protobuf:"varint,9,opt,name=waiters,proto3,oneof" json:"waiters,omitempty"`
+	// The Consul session that the hold belongs to. Only GetLock and ListLocks report it.
+	ConsulSession *ConsulSession `protobuf:"bytes,10,opt,name=consul_session,json=consulSession,proto3" json:"consul_session,omitempty"`
+	// The node does not reach a majority of the lock's voters, so the holder may have gone. Only GetLock and ListLocks
+	// report it.
+	IsUnconfirmed bool `protobuf:"varint,11,opt,name=is_unconfirmed,json=isUnconfirmed,proto3" json:"is_unconfirmed,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -144,6 +209,120 @@ func (x *Hold) GetWaiters() uint32 {
 	return 0
 }
 
+func (x *Hold) GetConsulSession() *ConsulSession {
+	if x != nil {
+		return x.ConsulSession
+	}
+	return nil
+}
+
+func (x *Hold) GetIsUnconfirmed() bool {
+	if x != nil {
+		return x.IsUnconfirmed
+	}
+	return false
+}
+
+// A session of Consul's HTTP API. Only `role` and `id` are set if it has ended, or if the caller may not read it.
+type ConsulSession struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// What the hold is to the session.
+	Role SessionRole `protobuf:"varint,1,opt,name=role,proto3,enum=gossip.v1.SessionRole" json:"role,omitempty"`
+	// Its ID.
+	Id string `protobuf:"bytes,2,opt,name=id,proto3" json:"id,omitempty"`
+	// The name that its client has given it. For a suspension: the cause.
+	Name string `protobuf:"bytes,3,opt,name=name,proto3" json:"name,omitempty"`
+	// The member that it belongs to.
+	Node string `protobuf:"bytes,4,opt,name=node,proto3" json:"node,omitempty"`
+	// Its TTL as its client has given it, such as `15s`; empty for none. It lasts twice as long without a renewal.
+	Ttl string `protobuf:"bytes,5,opt,name=ttl,proto3" json:"ttl,omitempty"`
+	// The lock of the session's own hold. Unlock with this name and `token` ends the session.
+	Lock string `protobuf:"bytes,6,opt,name=lock,proto3" json:"lock,omitempty"`
+	// The token of that hold.
+	Token         uint64 `protobuf:"varint,7,opt,name=token,proto3" json:"token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *ConsulSession) Reset() {
+	*x = ConsulSession{}
+	mi := &file_gossip_v1_lock_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *ConsulSession) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*ConsulSession) ProtoMessage() {}
+
+func (x *ConsulSession) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_lock_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use ConsulSession.ProtoReflect.Descriptor instead.
+func (*ConsulSession) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *ConsulSession) GetRole() SessionRole {
+	if x != nil {
+		return x.Role
+	}
+	return SessionRole_SESSION_ROLE_UNSPECIFIED
+}
+
+func (x *ConsulSession) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *ConsulSession) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *ConsulSession) GetNode() string {
+	if x != nil {
+		return x.Node
+	}
+	return ""
+}
+
+func (x *ConsulSession) GetTtl() string {
+	if x != nil {
+		return x.Ttl
+	}
+	return ""
+}
+
+func (x *ConsulSession) GetLock() string {
+	if x != nil {
+		return x.Lock
+	}
+	return ""
+}
+
+func (x *ConsulSession) GetToken() uint64 {
+	if x != nil {
+		return x.Token
+	}
+	return 0
+}
+
 // Request of Lock.
 type LockServiceLockRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -166,7 +345,7 @@ type LockServiceLockRequest struct {
 	Age *durationpb.Duration `protobuf:"bytes,7,opt,name=age,proto3" json:"age,omitempty"`
 	// The most holds that the lock may have while this one lasts, up to 1,000. Default: 1, an exclusive lock. A caller is
 	// admitted if the lock has fewer holds than its limit, and than that of each hold. So readers that give 1,000 share a
-	// lock, and a writer that gives 1 has it alone. While a voter runs release 0.12.0, each new hold gets the limit 1.
+	// lock, and a writer that gives 1 has it alone.
 	Limit uint32 `protobuf:"varint,8,opt,name=limit,proto3" json:"limit,omitempty"`
 	// With `token`: the names of up to 10,000 further locks to renew. The response then has `renewals`.
 	MoreNames []string `protobuf:"bytes,9,rep,name=more_names,json=moreNames,proto3" json:"more_names,omitempty"`
@@ -180,7 +359,7 @@ type LockServiceLockRequest struct {
 
 func (x *LockServiceLockRequest) Reset() {
 	*x = LockServiceLockRequest{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[1]
+	mi := &file_gossip_v1_lock_proto_msgTypes[2]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -192,7 +371,7 @@ func (x *LockServiceLockRequest) String() string {
 func (*LockServiceLockRequest) ProtoMessage() {}
 
 func (x *LockServiceLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[1]
+	mi := &file_gossip_v1_lock_proto_msgTypes[2]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -205,7 +384,7 @@ func (x *LockServiceLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceLockRequest.ProtoReflect.Descriptor instead.
 func (*LockServiceLockRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{1}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{2}
 }
 
 func (x *LockServiceLockRequest) GetName() string {
@@ -301,7 +480,7 @@ type LockServiceLockResponse struct {
 
 func (x *LockServiceLockResponse) Reset() {
 	*x = LockServiceLockResponse{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[2]
+	mi := &file_gossip_v1_lock_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -313,7 +492,7 @@ func (x *LockServiceLockResponse) String() string {
 func (*LockServiceLockResponse) ProtoMessage() {}
 
 func (x *LockServiceLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[2]
+	mi := &file_gossip_v1_lock_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -326,7 +505,7 @@ func (x *LockServiceLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceLockResponse.ProtoReflect.Descriptor instead.
 func (*LockServiceLockResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *LockServiceLockResponse) GetHold() *Hold {
@@ -361,7 +540,7 @@ type Renewals struct {
 
 func (x *Renewals) Reset() {
 	*x = Renewals{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[3]
+	mi := &file_gossip_v1_lock_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -373,7 +552,7 @@ func (x *Renewals) String() string {
 func (*Renewals) ProtoMessage() {}
 
 func (x *Renewals) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[3]
+	mi := &file_gossip_v1_lock_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -386,7 +565,7 @@ func (x *Renewals) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Renewals.ProtoReflect.Descriptor instead.
 func (*Renewals) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *Renewals) GetFailedTokens() []uint64 {
@@ -411,7 +590,7 @@ type LockServiceUnlockRequest struct {
 
 func (x *LockServiceUnlockRequest) Reset() {
 	*x = LockServiceUnlockRequest{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[4]
+	mi := &file_gossip_v1_lock_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -423,7 +602,7 @@ func (x *LockServiceUnlockRequest) String() string {
 func (*LockServiceUnlockRequest) ProtoMessage() {}
 
 func (x *LockServiceUnlockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[4]
+	mi := &file_gossip_v1_lock_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -436,7 +615,7 @@ func (x *LockServiceUnlockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceUnlockRequest.ProtoReflect.Descriptor instead.
 func (*LockServiceUnlockRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *LockServiceUnlockRequest) GetName() string {
@@ -471,7 +650,7 @@ type LockServiceUnlockResponse struct {
 
 func (x *LockServiceUnlockResponse) Reset() {
 	*x = LockServiceUnlockResponse{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[5]
+	mi := &file_gossip_v1_lock_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -483,7 +662,7 @@ func (x *LockServiceUnlockResponse) String() string {
 func (*LockServiceUnlockResponse) ProtoMessage() {}
 
 func (x *LockServiceUnlockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[5]
+	mi := &file_gossip_v1_lock_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -496,7 +675,7 @@ func (x *LockServiceUnlockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceUnlockResponse.ProtoReflect.Descriptor instead.
 func (*LockServiceUnlockResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *LockServiceUnlockResponse) GetReleased() bool {
@@ -525,7 +704,7 @@ type LockServiceGetLockRequest struct {
 
 func (x *LockServiceGetLockRequest) Reset() {
 	*x = LockServiceGetLockRequest{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[6]
+	mi := &file_gossip_v1_lock_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -537,7 +716,7 @@ func (x *LockServiceGetLockRequest) String() string {
 func (*LockServiceGetLockRequest) ProtoMessage() {}
 
 func (x *LockServiceGetLockRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[6]
+	mi := &file_gossip_v1_lock_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -550,7 +729,7 @@ func (x *LockServiceGetLockRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceGetLockRequest.ProtoReflect.Descriptor instead.
 func (*LockServiceGetLockRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *LockServiceGetLockRequest) GetName() string {
@@ -594,7 +773,7 @@ type LockServiceGetLockResponse struct {
 
 func (x *LockServiceGetLockResponse) Reset() {
 	*x = LockServiceGetLockResponse{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[7]
+	mi := &file_gossip_v1_lock_proto_msgTypes[8]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -606,7 +785,7 @@ func (x *LockServiceGetLockResponse) String() string {
 func (*LockServiceGetLockResponse) ProtoMessage() {}
 
 func (x *LockServiceGetLockResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[7]
+	mi := &file_gossip_v1_lock_proto_msgTypes[8]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -619,7 +798,7 @@ func (x *LockServiceGetLockResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceGetLockResponse.ProtoReflect.Descriptor instead.
 func (*LockServiceGetLockResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{8}
 }
 
 func (x *LockServiceGetLockResponse) GetHold() *Hold {
@@ -651,7 +830,7 @@ type LockServiceListLocksRequest struct {
 
 func (x *LockServiceListLocksRequest) Reset() {
 	*x = LockServiceListLocksRequest{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[8]
+	mi := &file_gossip_v1_lock_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -663,7 +842,7 @@ func (x *LockServiceListLocksRequest) String() string {
 func (*LockServiceListLocksRequest) ProtoMessage() {}
 
 func (x *LockServiceListLocksRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[8]
+	mi := &file_gossip_v1_lock_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -676,7 +855,7 @@ func (x *LockServiceListLocksRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceListLocksRequest.ProtoReflect.Descriptor instead.
 func (*LockServiceListLocksRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *LockServiceListLocksRequest) GetPrefix() string {
@@ -713,7 +892,7 @@ type LockServiceListLocksResponse struct {
 
 func (x *LockServiceListLocksResponse) Reset() {
 	*x = LockServiceListLocksResponse{}
-	mi := &file_gossip_v1_lock_proto_msgTypes[9]
+	mi := &file_gossip_v1_lock_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -725,7 +904,7 @@ func (x *LockServiceListLocksResponse) String() string {
 func (*LockServiceListLocksResponse) ProtoMessage() {}
 
 func (x *LockServiceListLocksResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_lock_proto_msgTypes[9]
+	mi := &file_gossip_v1_lock_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -738,7 +917,7 @@ func (x *LockServiceListLocksResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use LockServiceListLocksResponse.ProtoReflect.Descriptor instead.
 func (*LockServiceListLocksResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_lock_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *LockServiceListLocksResponse) GetHolds() []*Hold {
@@ -759,7 +938,7 @@ var File_gossip_v1_lock_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_lock_proto_rawDesc = "" +
 	"\n" +
-	"\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xa1\x02\n" +
+	"\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\x89\x03\n" +
 	"\x04Hold\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
 	"\x05token\x18\x02 \x01(\x04R\x05token\x12\x14\n" +
@@ -769,9 +948,20 @@ const file_gossip_v1_lock_proto_rawDesc = "" +
 	"\x05place\x18\x06 \x01(\rR\x05place\x12\x14\n" +
 	"\x05limit\x18\a \x01(\rR\x05limit\x12=\n" +
 	"\facquire_time\x18\b \x01(\v2\x1a.google.protobuf.TimestampR\vacquireTime\x12\x1d\n" +
-	"\awaiters\x18\t \x01(\rH\x00R\awaiters\x88\x01\x01B\n" +
+	"\awaiters\x18\t \x01(\rH\x00R\awaiters\x88\x01\x01\x12?\n" +
+	"\x0econsul_session\x18\n" +
+	" \x01(\v2\x18.gossip.v1.ConsulSessionR\rconsulSession\x12%\n" +
+	"\x0eis_unconfirmed\x18\v \x01(\bR\risUnconfirmedB\n" +
 	"\n" +
-	"\b_waiters\"\xee\x02\n" +
+	"\b_waiters\"\xaf\x01\n" +
+	"\rConsulSession\x12*\n" +
+	"\x04role\x18\x01 \x01(\x0e2\x16.gossip.v1.SessionRoleR\x04role\x12\x0e\n" +
+	"\x02id\x18\x02 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x03 \x01(\tR\x04name\x12\x12\n" +
+	"\x04node\x18\x04 \x01(\tR\x04node\x12\x10\n" +
+	"\x03ttl\x18\x05 \x01(\tR\x03ttl\x12\x12\n" +
+	"\x04lock\x18\x06 \x01(\tR\x04lock\x12\x14\n" +
+	"\x05token\x18\a \x01(\x04R\x05token\"\xee\x02\n" +
 	"\x16LockServiceLockRequest\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x16\n" +
 	"\x06holder\x18\x02 \x01(\tR\x06holder\x12+\n" +
@@ -817,7 +1007,13 @@ const file_gossip_v1_lock_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\"m\n" +
 	"\x1cLockServiceListLocksResponse\x12%\n" +
 	"\x05holds\x18\x01 \x03(\v2\x0f.gossip.v1.HoldR\x05holds\x12&\n" +
-	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken2\x91\x03\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken*\x95\x01\n" +
+	"\vSessionRole\x12\x1c\n" +
+	"\x18SESSION_ROLE_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14SESSION_ROLE_SESSION\x10\x01\x12\x14\n" +
+	"\x10SESSION_ROLE_KEY\x10\x02\x12\x1b\n" +
+	"\x17SESSION_ROLE_LOCK_DELAY\x10\x03\x12\x1b\n" +
+	"\x17SESSION_ROLE_SUSPENSION\x10\x042\x91\x03\n" +
 	"\vLockService\x12Y\n" +
 	"\x04Lock\x12!.gossip.v1.LockServiceLockRequest\x1a\".gossip.v1.LockServiceLockResponse\"\n" +
 	"\xf2\xe6&\x06\b\x15\x10\x02\x18\x01\x12]\n" +
@@ -838,47 +1034,52 @@ func file_gossip_v1_lock_proto_rawDescGZIP() []byte {
 	return file_gossip_v1_lock_proto_rawDescData
 }
 
-var file_gossip_v1_lock_proto_msgTypes = make([]protoimpl.MessageInfo, 10)
+var file_gossip_v1_lock_proto_enumTypes = make([]protoimpl.EnumInfo, 1)
+var file_gossip_v1_lock_proto_msgTypes = make([]protoimpl.MessageInfo, 11)
 var file_gossip_v1_lock_proto_goTypes = []any{
-	(*Hold)(nil),                         // 0: gossip.v1.Hold
-	(*LockServiceLockRequest)(nil),       // 1: gossip.v1.LockServiceLockRequest
-	(*LockServiceLockResponse)(nil),      // 2: gossip.v1.LockServiceLockResponse
-	(*Renewals)(nil),                     // 3: gossip.v1.Renewals
-	(*LockServiceUnlockRequest)(nil),     // 4: gossip.v1.LockServiceUnlockRequest
-	(*LockServiceUnlockResponse)(nil),    // 5: gossip.v1.LockServiceUnlockResponse
-	(*LockServiceGetLockRequest)(nil),    // 6: gossip.v1.LockServiceGetLockRequest
-	(*LockServiceGetLockResponse)(nil),   // 7: gossip.v1.LockServiceGetLockResponse
-	(*LockServiceListLocksRequest)(nil),  // 8: gossip.v1.LockServiceListLocksRequest
-	(*LockServiceListLocksResponse)(nil), // 9: gossip.v1.LockServiceListLocksResponse
-	(*durationpb.Duration)(nil),          // 10: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil),        // 11: google.protobuf.Timestamp
+	(SessionRole)(0),                     // 0: gossip.v1.SessionRole
+	(*Hold)(nil),                         // 1: gossip.v1.Hold
+	(*ConsulSession)(nil),                // 2: gossip.v1.ConsulSession
+	(*LockServiceLockRequest)(nil),       // 3: gossip.v1.LockServiceLockRequest
+	(*LockServiceLockResponse)(nil),      // 4: gossip.v1.LockServiceLockResponse
+	(*Renewals)(nil),                     // 5: gossip.v1.Renewals
+	(*LockServiceUnlockRequest)(nil),     // 6: gossip.v1.LockServiceUnlockRequest
+	(*LockServiceUnlockResponse)(nil),    // 7: gossip.v1.LockServiceUnlockResponse
+	(*LockServiceGetLockRequest)(nil),    // 8: gossip.v1.LockServiceGetLockRequest
+	(*LockServiceGetLockResponse)(nil),   // 9: gossip.v1.LockServiceGetLockResponse
+	(*LockServiceListLocksRequest)(nil),  // 10: gossip.v1.LockServiceListLocksRequest
+	(*LockServiceListLocksResponse)(nil), // 11: gossip.v1.LockServiceListLocksResponse
+	(*durationpb.Duration)(nil),          // 12: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil),        // 13: google.protobuf.Timestamp
 }
 var file_gossip_v1_lock_proto_depIdxs = []int32{
-	10, // 0: gossip.v1.Hold.ttl:type_name -> google.protobuf.Duration
-	11, // 1: gossip.v1.Hold.acquire_time:type_name -> google.protobuf.Timestamp
-	10, // 2: gossip.v1.LockServiceLockRequest.ttl:type_name -> google.protobuf.Duration
-	10, // 3: gossip.v1.LockServiceLockRequest.wait:type_name -> google.protobuf.Duration
-	10, // 4: gossip.v1.LockServiceLockRequest.age:type_name -> google.protobuf.Duration
-	0,  // 5: gossip.v1.LockServiceLockResponse.hold:type_name -> gossip.v1.Hold
-	10, // 6: gossip.v1.LockServiceLockResponse.waited:type_name -> google.protobuf.Duration
-	3,  // 7: gossip.v1.LockServiceLockResponse.renewals:type_name -> gossip.v1.Renewals
-	10, // 8: gossip.v1.LockServiceGetLockRequest.wait:type_name -> google.protobuf.Duration
-	0,  // 9: gossip.v1.LockServiceGetLockResponse.hold:type_name -> gossip.v1.Hold
-	0,  // 10: gossip.v1.LockServiceGetLockResponse.holds:type_name -> gossip.v1.Hold
-	0,  // 11: gossip.v1.LockServiceListLocksResponse.holds:type_name -> gossip.v1.Hold
-	1,  // 12: gossip.v1.LockService.Lock:input_type -> gossip.v1.LockServiceLockRequest
-	4,  // 13: gossip.v1.LockService.Unlock:input_type -> gossip.v1.LockServiceUnlockRequest
-	6,  // 14: gossip.v1.LockService.GetLock:input_type -> gossip.v1.LockServiceGetLockRequest
-	8,  // 15: gossip.v1.LockService.ListLocks:input_type -> gossip.v1.LockServiceListLocksRequest
-	2,  // 16: gossip.v1.LockService.Lock:output_type -> gossip.v1.LockServiceLockResponse
-	5,  // 17: gossip.v1.LockService.Unlock:output_type -> gossip.v1.LockServiceUnlockResponse
-	7,  // 18: gossip.v1.LockService.GetLock:output_type -> gossip.v1.LockServiceGetLockResponse
-	9,  // 19: gossip.v1.LockService.ListLocks:output_type -> gossip.v1.LockServiceListLocksResponse
-	16, // [16:20] is the sub-list for method output_type
-	12, // [12:16] is the sub-list for method input_type
-	12, // [12:12] is the sub-list for extension type_name
-	12, // [12:12] is the sub-list for extension extendee
-	0,  // [0:12] is the sub-list for field type_name
+	12, // 0: gossip.v1.Hold.ttl:type_name -> google.protobuf.Duration
+	13, // 1: gossip.v1.Hold.acquire_time:type_name -> google.protobuf.Timestamp
+	2,  // 2: gossip.v1.Hold.consul_session:type_name -> gossip.v1.ConsulSession
+	0,  // 3: gossip.v1.ConsulSession.role:type_name -> gossip.v1.SessionRole
+	12, // 4: gossip.v1.LockServiceLockRequest.ttl:type_name -> google.protobuf.Duration
+	12, // 5: gossip.v1.LockServiceLockRequest.wait:type_name -> google.protobuf.Duration
+	12, // 6: gossip.v1.LockServiceLockRequest.age:type_name -> google.protobuf.Duration
+	1,  // 7: gossip.v1.LockServiceLockResponse.hold:type_name -> gossip.v1.Hold
+	12, // 8: gossip.v1.LockServiceLockResponse.waited:type_name -> google.protobuf.Duration
+	5,  // 9: gossip.v1.LockServiceLockResponse.renewals:type_name -> gossip.v1.Renewals
+	12, // 10: gossip.v1.LockServiceGetLockRequest.wait:type_name -> google.protobuf.Duration
+	1,  // 11: gossip.v1.LockServiceGetLockResponse.hold:type_name -> gossip.v1.Hold
+	1,  // 12: gossip.v1.LockServiceGetLockResponse.holds:type_name -> gossip.v1.Hold
+	1,  // 13: gossip.v1.LockServiceListLocksResponse.holds:type_name -> gossip.v1.Hold
+	3,  // 14: gossip.v1.LockService.Lock:input_type -> gossip.v1.LockServiceLockRequest
+	6,  // 15: gossip.v1.LockService.Unlock:input_type -> gossip.v1.LockServiceUnlockRequest
+	8,  // 16: gossip.v1.LockService.GetLock:input_type -> gossip.v1.LockServiceGetLockRequest
+	10, // 17: gossip.v1.LockService.ListLocks:input_type -> gossip.v1.LockServiceListLocksRequest
+	4,  // 18: gossip.v1.LockService.Lock:output_type -> gossip.v1.LockServiceLockResponse
+	7,  // 19: gossip.v1.LockService.Unlock:output_type -> gossip.v1.LockServiceUnlockResponse
+	9,  // 20: gossip.v1.LockService.GetLock:output_type -> gossip.v1.LockServiceGetLockResponse
+	11, // 21: gossip.v1.LockService.ListLocks:output_type -> gossip.v1.LockServiceListLocksResponse
+	18, // [18:22] is the sub-list for method output_type
+	14, // [14:18] is the sub-list for method input_type
+	14, // [14:14] is the sub-list for extension type_name
+	14, // [14:14] is the sub-list for extension extendee
+	0,  // [0:14] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_lock_proto_init() }
@@ -893,13 +1094,14 @@ func file_gossip_v1_lock_proto_init() {
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_lock_proto_rawDesc), len(file_gossip_v1_lock_proto_rawDesc)),
-			NumEnums:      0,
-			NumMessages:   10,
+			NumEnums:      1,
+			NumMessages:   11,
 			NumExtensions: 0,
 			NumServices:   1,
 		},
 		GoTypes:           file_gossip_v1_lock_proto_goTypes,
 		DependencyIndexes: file_gossip_v1_lock_proto_depIdxs,
+		EnumInfos:         file_gossip_v1_lock_proto_enumTypes,
 		MessageInfos:      file_gossip_v1_lock_proto_msgTypes,
 	}.Build()
 	File_gossip_v1_lock_proto = out.File

@@ -27,7 +27,7 @@ from google.protobuf import timestamp_pb2 as google_dot_protobuf_dot_timestamp__
 from gossip_grpc.gen.gossip.v1 import common_pb2 as gossip_dot_v1_dot_common__pb2
 
 
-DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xdc\x01\n\x04Hold\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\t\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x63lient\x18\x05 \x01(\t\x12\r\n\x05place\x18\x06 \x01(\r\x12\r\n\x05limit\x18\x07 \x01(\r\x12\x30\n\x0c\x61\x63quire_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x07waiters\x18\t \x01(\rH\x00\x88\x01\x01\x42\n\n\x08_waiters\"\x99\x02\n\x16LockServiceLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06holder\x18\x02 \x01(\t\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05value\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x04\x12\'\n\x04wait\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12&\n\x03\x61ge\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05limit\x18\x08 \x01(\r\x12\x12\n\nmore_names\x18\t \x03(\t\x12\x13\n\x0bmore_tokens\x18\n \x03(\x04\x12\x12\n\nkeep_place\x18\x0b \x01(\x08\"\x8a\x01\n\x17LockServiceLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\x12)\n\x06waited\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x08renewals\x18\x03 \x01(\x0b\x32\x13.gossip.v1.Renewals\"!\n\x08Renewals\x12\x15\n\rfailed_tokens\x18\x01 \x03(\x04\"G\n\x18LockServiceUnlockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\x12\x0e\n\x06holder\x18\x03 \x01(\t\"-\n\x19LockServiceUnlockResponse\x12\x10\n\x08released\x18\x01 \x01(\x08\"|\n\x19LockServiceGetLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x66ter_token\x18\x02 \x01(\x04\x12\'\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x13\n\x0b\x61\x66ter_count\x18\x04 \x01(\r\"[\n\x1aLockServiceGetLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\x12\x1e\n\x05holds\x18\x02 \x03(\x0b\x32\x0f.gossip.v1.Hold\"T\n\x1bLockServiceListLocksRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"W\n\x1cLockServiceListLocksResponse\x12\x1e\n\x05holds\x18\x01 \x03(\x0b\x32\x0f.gossip.v1.Hold\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t2\x91\x03\n\x0bLockService\x12Y\n\x04Lock\x12!.gossip.v1.LockServiceLockRequest\x1a\".gossip.v1.LockServiceLockResponse\"\n\xf2\xe6&\x06\x08\x15\x10\x02\x18\x01\x12]\n\x06Unlock\x12#.gossip.v1.LockServiceUnlockRequest\x1a$.gossip.v1.LockServiceUnlockResponse\"\x08\xf2\xe6&\x04\x08\x15\x10\x02\x12`\n\x07GetLock\x12$.gossip.v1.LockServiceGetLockRequest\x1a%.gossip.v1.LockServiceGetLockResponse\"\x08\xf2\xe6&\x04\x08\x16\x10\x01\x12\x66\n\tListLocks\x12&.gossip.v1.LockServiceListLocksRequest\x1a\'.gossip.v1.LockServiceListLocksResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
+DESCRIPTOR = _descriptor_pool.Default().AddSerializedFile(b'\n\x14gossip/v1/lock.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xa6\x02\n\x04Hold\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\x12\r\n\x05value\x18\x03 \x01(\t\x12&\n\x03ttl\x18\x04 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x0e\n\x06\x63lient\x18\x05 \x01(\t\x12\r\n\x05place\x18\x06 \x01(\r\x12\r\n\x05limit\x18\x07 \x01(\r\x12\x30\n\x0c\x61\x63quire_time\x18\x08 \x01(\x0b\x32\x1a.google.protobuf.Timestamp\x12\x14\n\x07waiters\x18\t \x01(\rH\x00\x88\x01\x01\x12\x30\n\x0e\x63onsul_session\x18\n \x01(\x0b\x32\x18.gossip.v1.ConsulSession\x12\x16\n\x0eis_unconfirmed\x18\x0b \x01(\x08\x42\n\n\x08_waiters\"\x87\x01\n\rConsulSession\x12$\n\x04role\x18\x01 \x01(\x0e\x32\x16.gossip.v1.SessionRole\x12\n\n\x02id\x18\x02 \x01(\t\x12\x0c\n\x04name\x18\x03 \x01(\t\x12\x0c\n\x04node\x18\x04 \x01(\t\x12\x0b\n\x03ttl\x18\x05 \x01(\t\x12\x0c\n\x04lock\x18\x06 \x01(\t\x12\r\n\x05token\x18\x07 \x01(\x04\"\x99\x02\n\x16LockServiceLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x0e\n\x06holder\x18\x02 \x01(\t\x12&\n\x03ttl\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05value\x18\x04 \x01(\t\x12\r\n\x05token\x18\x05 \x01(\x04\x12\'\n\x04wait\x18\x06 \x01(\x0b\x32\x19.google.protobuf.Duration\x12&\n\x03\x61ge\x18\x07 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\r\n\x05limit\x18\x08 \x01(\r\x12\x12\n\nmore_names\x18\t \x03(\t\x12\x13\n\x0bmore_tokens\x18\n \x03(\x04\x12\x12\n\nkeep_place\x18\x0b \x01(\x08\"\x8a\x01\n\x17LockServiceLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\x12)\n\x06waited\x18\x02 \x01(\x0b\x32\x19.google.protobuf.Duration\x12%\n\x08renewals\x18\x03 \x01(\x0b\x32\x13.gossip.v1.Renewals\"!\n\x08Renewals\x12\x15\n\rfailed_tokens\x18\x01 \x03(\x04\"G\n\x18LockServiceUnlockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\r\n\x05token\x18\x02 \x01(\x04\x12\x0e\n\x06holder\x18\x03 \x01(\t\"-\n\x19LockServiceUnlockResponse\x12\x10\n\x08released\x18\x01 \x01(\x08\"|\n\x19LockServiceGetLockRequest\x12\x0c\n\x04name\x18\x01 \x01(\t\x12\x13\n\x0b\x61\x66ter_token\x18\x02 \x01(\x04\x12\'\n\x04wait\x18\x03 \x01(\x0b\x32\x19.google.protobuf.Duration\x12\x13\n\x0b\x61\x66ter_count\x18\x04 \x01(\r\"[\n\x1aLockServiceGetLockResponse\x12\x1d\n\x04hold\x18\x01 \x01(\x0b\x32\x0f.gossip.v1.Hold\x12\x1e\n\x05holds\x18\x02 \x03(\x0b\x32\x0f.gossip.v1.Hold\"T\n\x1bLockServiceListLocksRequest\x12\x0e\n\x06prefix\x18\x01 \x01(\t\x12\x11\n\tpage_size\x18\x02 \x01(\x05\x12\x12\n\npage_token\x18\x03 \x01(\t\"W\n\x1cLockServiceListLocksResponse\x12\x1e\n\x05holds\x18\x01 \x03(\x0b\x32\x0f.gossip.v1.Hold\x12\x17\n\x0fnext_page_token\x18\x02 \x01(\t*\x95\x01\n\x0bSessionRole\x12\x1c\n\x18SESSION_ROLE_UNSPECIFIED\x10\x00\x12\x18\n\x14SESSION_ROLE_SESSION\x10\x01\x12\x14\n\x10SESSION_ROLE_KEY\x10\x02\x12\x1b\n\x17SESSION_ROLE_LOCK_DELAY\x10\x03\x12\x1b\n\x17SESSION_ROLE_SUSPENSION\x10\x04\x32\x91\x03\n\x0bLockService\x12Y\n\x04Lock\x12!.gossip.v1.LockServiceLockRequest\x1a\".gossip.v1.LockServiceLockResponse\"\n\xf2\xe6&\x06\x08\x15\x10\x02\x18\x01\x12]\n\x06Unlock\x12#.gossip.v1.LockServiceUnlockRequest\x1a$.gossip.v1.LockServiceUnlockResponse\"\x08\xf2\xe6&\x04\x08\x15\x10\x02\x12`\n\x07GetLock\x12$.gossip.v1.LockServiceGetLockRequest\x1a%.gossip.v1.LockServiceGetLockResponse\"\x08\xf2\xe6&\x04\x08\x16\x10\x01\x12\x66\n\tListLocks\x12&.gossip.v1.LockServiceListLocksRequest\x1a\'.gossip.v1.LockServiceListLocksResponse\"\x08\xf2\xe6&\x04\x08\x04\x10\x01\x42Z\n\x0cio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3')
 
 _globals = globals()
 _builder.BuildMessageAndEnumDescriptors(DESCRIPTOR, _globals)
@@ -43,26 +43,30 @@ if not _descriptor._USE_C_DESCRIPTORS:
   _globals['_LOCKSERVICE'].methods_by_name['GetLock']._serialized_options = b'\362\346&\004\010\026\020\001'
   _globals['_LOCKSERVICE'].methods_by_name['ListLocks']._loaded_options = None
   _globals['_LOCKSERVICE'].methods_by_name['ListLocks']._serialized_options = b'\362\346&\004\010\004\020\001'
+  _globals['_SESSIONROLE']._serialized_start=1534
+  _globals['_SESSIONROLE']._serialized_end=1683
   _globals['_HOLD']._serialized_start=125
-  _globals['_HOLD']._serialized_end=345
-  _globals['_LOCKSERVICELOCKREQUEST']._serialized_start=348
-  _globals['_LOCKSERVICELOCKREQUEST']._serialized_end=629
-  _globals['_LOCKSERVICELOCKRESPONSE']._serialized_start=632
-  _globals['_LOCKSERVICELOCKRESPONSE']._serialized_end=770
-  _globals['_RENEWALS']._serialized_start=772
-  _globals['_RENEWALS']._serialized_end=805
-  _globals['_LOCKSERVICEUNLOCKREQUEST']._serialized_start=807
-  _globals['_LOCKSERVICEUNLOCKREQUEST']._serialized_end=878
-  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_start=880
-  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_end=925
-  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_start=927
-  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_end=1051
-  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_start=1053
-  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_end=1144
-  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_start=1146
-  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_end=1230
-  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_start=1232
-  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_end=1319
-  _globals['_LOCKSERVICE']._serialized_start=1322
-  _globals['_LOCKSERVICE']._serialized_end=1723
+  _globals['_HOLD']._serialized_end=419
+  _globals['_CONSULSESSION']._serialized_start=422
+  _globals['_CONSULSESSION']._serialized_end=557
+  _globals['_LOCKSERVICELOCKREQUEST']._serialized_start=560
+  _globals['_LOCKSERVICELOCKREQUEST']._serialized_end=841
+  _globals['_LOCKSERVICELOCKRESPONSE']._serialized_start=844
+  _globals['_LOCKSERVICELOCKRESPONSE']._serialized_end=982
+  _globals['_RENEWALS']._serialized_start=984
+  _globals['_RENEWALS']._serialized_end=1017
+  _globals['_LOCKSERVICEUNLOCKREQUEST']._serialized_start=1019
+  _globals['_LOCKSERVICEUNLOCKREQUEST']._serialized_end=1090
+  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_start=1092
+  _globals['_LOCKSERVICEUNLOCKRESPONSE']._serialized_end=1137
+  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_start=1139
+  _globals['_LOCKSERVICEGETLOCKREQUEST']._serialized_end=1263
+  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_start=1265
+  _globals['_LOCKSERVICEGETLOCKRESPONSE']._serialized_end=1356
+  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_start=1358
+  _globals['_LOCKSERVICELISTLOCKSREQUEST']._serialized_end=1442
+  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_start=1444
+  _globals['_LOCKSERVICELISTLOCKSRESPONSE']._serialized_end=1531
+  _globals['_LOCKSERVICE']._serialized_start=1686
+  _globals['_LOCKSERVICE']._serialized_end=2087
 # @@protoc_insertion_point(module_scope)

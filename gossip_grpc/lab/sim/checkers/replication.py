@@ -6,6 +6,7 @@ from collections.abc import Iterator
 from typing import Any
 
 from gossip_grpc.core.cleanup.fold_planner import HEIR_PREFIX
+from gossip_grpc.core.conditions.suspension import SUSPENSION_NAME
 from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
 from gossip_grpc.core.crdt.lease_sums import PERIOD_MILLISECONDS, LeaseSums
 from gossip_grpc.core.crdt.leases import lease_of
@@ -82,6 +83,7 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
                 or is_fold_share(record)
                 or (record.kind is Kind.REGISTER and slot.startswith((PRELOAD_PREFIX, ARCHIVE_PREFIX, HEIR_PREFIX)))
                 or (record.kind is Kind.REGISTER and slot.startswith((instances.PREFIX, FENCE_PREFIX)))  # services.py
+                or (record.kind is Kind.REGISTER and slot.endswith(SUSPENSION_NAME))  # conditions/sessions.py
             ):
                 continue
             known = written.get(record.dot)

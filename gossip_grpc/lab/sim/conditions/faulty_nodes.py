@@ -15,10 +15,15 @@ class FaultGenerator(ScheduleBuilder):
     """One site, with one or two episodes of faults."""
 
     options = reap_option = ""
+    has_sessions = False
 
     def pick_call(self, node: str) -> str:
         """Return a random call at a node, which may change several keys."""
         rng = self.rng
+        if self.has_sessions and rng.random() < 0.5:
+            key, duration = rng.choice(["primary", "primary", "cron"]), rng.choice([200, 200, 1500, 6000])
+            words = rng.choice(["", "delete"]), rng.choice(["", "", "release", "abandon"])
+            return f"session {node} {self.find_site_prefix(node)}{key} {duration}ms {' '.join(words)}".rstrip()
         transfer = f"transfer {node} {' '.join(rng.sample(ACCOUNTS, 2))}"
         guarded = f"update-if {node} {' '.join(rng.sample(['job', 'result'], 2))}"
         freed = f"{rng.choice(['create', 'remove'])} {node} {rng.choice(['job', 'result'])}"
@@ -353,6 +358,11 @@ class FaultGenerator(ScheduleBuilder):
             self.rng = self.lock_rng
             self.play_episode(self.rng.choice([self.add_queue] * 3 + [self.add_slow_reader]))
             self.rng = rng
+        if self.lock_rng.random() < 0.5:
+            self.rng, self.has_sessions = self.lock_rng, True
+            faults = self.add_partition, self.add_crash, self.add_stall, self.add_restart, self.add_wrong_clock
+            self.play_episode(self.rng.choice(faults))
+            self.rng, self.has_sessions = rng, False
         if self.count > 3 and rng.random() < 0.3:
             self.add_shrinking()
         self.add(f"update {rng.choice(self.nodes)} last required")
@@ -374,7 +384,7 @@ class SitesGenerator(FaultGenerator):
         """Return a random call on the keys of a node's site, or now and then on those of the other one."""
         site = "shop" if (int(node[1:]) > 3) != (self.rng.random() < 0.2) else "office"
         verb, _, *keys = (line := super().pick_call(node)).split()
-        if verb == "lock":
+        if verb in ("lock", "session"):
             return line
         return " ".join([verb, node, *(f"{site}/{key}" for key in keys)])
 

@@ -79,7 +79,9 @@ class AccessGuard:
         max_age: float = 0.0,
     ) -> None:
         self.is_open = access is None and credentials is None
+        self.has_access_file = access is not None
         self._access = access
+        self._own_prefixes: tuple[object, dict[tuple[str, ...], tuple[str, ...]]] = None, {}
         self._credentials = credentials
         self._trust = TrustCheck(credentials, max_age)
         self._audit = audit
@@ -180,6 +182,19 @@ class AccessGuard:
         if caller is None or self._access is None:
             return (prefix,)
         return tuple(narrow_prefix(self._find_rights(caller).reads.get(data, ()), prefix, "prefix"))
+
+    def list_own_prefixes(self, caller: Caller) -> tuple[str, ...]:
+        """Return the prefixes of keys that a caller may write, or else read. The fewest clients share the first."""
+        if self._access is None:
+            return ("",)
+        access, rights = self._access.current, self._find_rights(caller)
+        if self._own_prefixes[0] is not access:
+            self._own_prefixes = access, {}
+        own, known = rights.writes.get(Data.KV) or rights.reads.get(Data.KV, ()), self._own_prefixes[1]
+        if len(own) > 1 and own not in known:
+            readers = [one.reads.get(Data.KV, ()) for one in access.list_rights()]
+            known[own] = tuple(sorted(own, key=lambda key: sum(matches_prefix(one, key) for one in readers)))
+        return known.get(own, own)
 
     def find_services(self, caller: Caller | None, service: str) -> tuple[str, ...]:
         """Like `find_readable`, for one service, or for all if the name is empty. See `matches_service`."""

@@ -10,7 +10,7 @@ from gossip_grpc.gen.gossip.v1 import kv_pb2
 from gossip_grpc.node.web.consul import requests
 from tests.node.copies.test_copies import cut_off, heal
 from tests.node.web.consul.calls import block, get, put, send, wait_for
-from tests.support.nodes import cluster, until
+from tests.support.nodes import agree, cluster, until
 
 
 async def test_a_key_keeps_its_bytes_and_flags_and_is_a_native_key(node: Node) -> None:
@@ -48,13 +48,22 @@ async def test_a_prefix_is_listed_over_several_pages_and_deleted(node: Node, mon
     assert node.running.clients.responses.used == 0
 
 
-async def test_a_delete_of_too_many_keys_deletes_none(node: Node) -> None:
-    await node.kv.put_many({f"a/{number}": "v" for number in range(101)})
-    assert (await send(node, "DELETE", "kv/a/?recurse")).status == 501
-    assert len((await get(node, "kv/a/?keys")).document) == 101
-    await send(node, "DELETE", "kv/a/0")
+async def test_a_prefix_of_any_size_is_deleted(node: Node) -> None:
+    await node.kv.put_many({f"a/{number}": "v" for number in range(250)} | {"b": "v"})
     assert (await send(node, "DELETE", "kv/a/?recurse")).document is True
-    assert (await get(node, "kv/a/?keys")).status == 404
+    assert (await get(node, "kv/?keys")).document == ["b"]
+
+
+@pytest.mark.parametrize("path", ["kv/a/1", "kv/a/?recurse"])
+async def test_a_delete_removes_a_put_that_only_the_called_node_has(path: str, monkeypatch: pytest.MonkeyPatch) -> None:
+    async with cluster(3, has_voters=True) as nodes:
+        for node in nodes:
+            with monkeypatch.context() as patch:
+                patch.setattr(node.engine.broadcast, "push_records", lambda *_: None)
+                await node.kv.put("a/1", "valid")
+            assert (await send(node, "DELETE", path)).document is True
+            await agree(*nodes)
+            assert (await get(node, "kv/a/1")).status == 404
 
 
 async def test_cas_needs_the_current_index(node: Node) -> None:
@@ -84,10 +93,10 @@ async def test_concurrent_increments_at_several_nodes_lose_none() -> None:
 @pytest.mark.parametrize("path", ["kv/a?", "kv/a?stale&", "kv/a?recurse&"])
 async def test_a_query_follows_a_key_through_its_life(node: Node, path: str) -> None:
     last = await get(node, path)
-    for method, status in (("PUT", 200), ("PUT", 200), ("DELETE", 404)):
+    for method, value, status in (("PUT", b"1", 200), ("PUT", b"2", 200), ("DELETE", b"", 404)):
         waiting = await block(node, path, last)
         await put(node, "kv/other", b"v")
-        await send(node, method, "kv/a", b"same")
+        await send(node, method, "kv/a", value)
         reply = await waiting
         assert (reply.status, reply.version > last.version) == (status, True)
         last = reply
