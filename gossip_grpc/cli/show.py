@@ -46,6 +46,10 @@ STYLES = {
     "left": "dim",
     "healthy": "green",
     "unhealthy": "red",
+    "passing": "green",
+    "warning": "yellow",
+    "pending": "yellow",
+    "critical": "red",
     "draining": "yellow",
     "maintenance": "yellow",
 }

@@ -22,7 +22,11 @@ async def test_a_changed_ttl_or_binding_is_not_replaced_without_a_question(page,
     await node.kv.put("flag", "on", ttl=3_600)
     await open_dialog(page, node, "keys", "flag")
     await page.get_by_label("TTL in seconds").fill("5")
-    for change, shown in [({}, "It has no TTL"), ({"ttl": 7_200}, "It expires in"), ({"node_bound": True}, "is bound")]:
+    for change, shown in [
+        ({}, "Now: it has no TTL"),
+        ({"ttl": 7_200}, "Now: it expires"),
+        ({"node_bound": True}, "is bound"),
+    ]:
         await node.kv.put("flag", "on", **change)
         theirs = await node.kv.get("flag")
         await click(page, "Save")

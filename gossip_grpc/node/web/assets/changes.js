@@ -8,31 +8,36 @@ import { describeLifetime } from "./times.js";
 
 const UNCHECKED = "Without the check, a change that somebody else has just made can be overwritten.";
 const NO_MAJORITY = "This node reaches no majority of the voters, who check each change.";
+const RENEWAL_SLACK = 2000; // milliseconds by which a regular renewal may exceed the time that has passed
 
 // By the signal of each dialog, the last change that it sent without learning the outcome.
 const unconfirmed = new WeakMap();
 
 const ownerOf = (entry) => (entry?.nodeBound ? entry.dot.origin.nodeId : "");
 const hasSameValue = (a, b) => JSON.stringify(a?.value) === JSON.stringify(b?.value);
-const isRenewal = (current, seen) => Date.parse(current?.expireTime) > Date.parse(seen?.expireTime);
+const extensionOf = (current, seen) => Date.parse(current?.expireTime) - Date.parse(seen?.expireTime);
 const isResultOf = (current, put) => hasSameValue(current, put) && !current?.expireTime === !put?.ttl;
 
 // `change` receives the key's current entry, and returns a put, or null to delete the key. Returns false if the user cancels.
 // No change is sent once `signal` has aborted.
 export async function changeKey(key, seen, verb, change, signal) {
-  let [wasAsked, mayBind, isWaived] = [false, false, false];
+  let [askedAt, mayBind, isWaived] = [null, false, false];
   // After each question the key is read again, because it may have changed meanwhile.
   for (;;) {
     const current = await readEntry(key, signal);
     const put = change(current);
     if (unconfirmed.has(signal) && isResultOf(current, unconfirmed.get(signal))) seen = current;
-    // A key that is renewed every second could otherwise never be saved.
-    const mayRenew = wasAsked || (put?.expireTime && put.expireTime === current?.expireTime);
-    const hasSameEnd = current?.expireTime === seen?.expireTime || (mayRenew && isRenewal(current, seen));
+    // A key that is renewed every second could otherwise never be saved. A renewal adds the time that has passed, and a new TTL more.
+    const keepsEnd = put?.expireTime && put.expireTime === current?.expireTime;
+    const harmless = keepsEnd ? Infinity : askedAt === null ? 0 : performance.now() - askedAt + RENEWAL_SLACK;
+    const extension = extensionOf(current, seen);
+    const hasSameEnd = current?.expireTime === seen?.expireTime || (extension > 0 && extension <= harmless);
     if (!hasSameValue(current, seen) || !hasSameEnd || ownerOf(current) !== ownerOf(seen)) {
       const question = `${quoted(key)} ${seen ? "has changed since you opened it" : "already exists"}`;
-      if (!(await confirm(question, verb, ...describeCurrent(current)))) return false;
-      [seen, wasAsked] = [current, true];
+      const details = current && hasSameValue(current, seen) ? ["Its value is the same, but its TTL or its node has changed.", describeLifetime(seen, "Before: it"), describeLifetime(current, "Now: it")] : describeCurrent(current);
+      askedAt = performance.now();
+      if (!(await confirm(question, verb, ...details))) return false;
+      seen = current;
       continue;
     }
     if (put?.nodeBound && current?.nodeBound && !mayBind) {
@@ -54,7 +59,7 @@ export async function changeKey(key, seen, verb, change, signal) {
 
 export function describeCurrent(entry) {
   if (!entry) return ["It was deleted, or it has expired."];
-  return [`Its value, written by ${entry.dot.origin.nodeId}, is now:`, h("pre", {}, describeValue(entry.value)), describeLifetime(entry)];
+  return [`Its value, written by ${entry.writtenBy ?? entry.dot.origin.nodeId}, is now:`, h("pre", {}, describeValue(entry.value)), describeLifetime(entry)];
 }
 
 const writeUnchecked = (key, put, session) => call("KeyValue", put ? "Put" : "Delete", { key, ...put, session, expireTime: undefined });

@@ -9,16 +9,18 @@ import { setOptions } from "./route.js";
 import { Trends } from "./trends.js";
 
 const MAX_EVENTS = 100;
-const HIDE_LEFT_AFTER = 60000; // milliseconds after which a member that left gracefully is hidden
+const HIDE_LEFT_AFTER = 60000; // milliseconds after which a member that left for good is hidden
 const JOIN_PERIOD = 10000; // milliseconds in which a new node learns of the existing members
 
 const word = (value, prefix) => (value ?? "").replace(prefix, "").toLowerCase();
+const statusOf = (member) => (member.isStopped ? "stopped" : word(member.status, "MEMBER_STATUS_"));
 const seconds = (text) => Number.parseFloat(text ?? "0");
 
 const EVENT_LABELS = {
   alive: "is alive",
   suspect: "is suspected",
   dead: "is dead",
+  stopped: "has stopped",
   left: "has left",
   forgotten: "was removed",
   updated: "updated its metadata",
@@ -61,7 +63,7 @@ export class Cluster {
       return;
     }
     const name = member.nodeId;
-    const status = word(member.status, "MEMBER_STATUS_");
+    const status = statusOf(member);
     const before = this.members.get(name)?.status;
     const since = nodeTime() - seconds(member.statusAge) * 1000;
     if (kind === "forgotten") this.members.delete(name);
@@ -71,7 +73,7 @@ export class Cluster {
       this.happened.push({ at: since, name, kind: status, cause });
       return; // drawn once the snapshot is complete
     }
-    this.note(Date.parse(event.observeTime), name, kind, event.cause);
+    this.note(Date.parse(event.observeTime), name, kind === "left" ? status : kind, event.cause);
     this.draw();
     if (before !== status) this.ring.flash(name, status);
     if (name === this.selected) this.explain();
@@ -137,7 +139,7 @@ export class Cluster {
     this.past.hidden = !departed;
     this.past.textContent = this.everybody ? "Hide departed members" : `Show ${departed} departed`;
     this.ring.update(this.everybody ? this.members : new Map(present), this.self, this.monitors, this.selected);
-    const counted = { alive: 0, suspect: 0, dead: 0, left: 0 };
+    const counted = { alive: 0, suspect: 0, dead: 0, stopped: 0, left: 0 };
     for (const [, { status }] of present) counted[status] += 1;
     const shown = Object.entries(counted).filter(([status, count]) => count || status === "alive");
     show(this.counts, shown.map(([status, count]) => h("span", { class: `badge ${status}` }, `${count} ${status}`)));
@@ -192,7 +194,7 @@ export class Cluster {
     }
     if (name !== this.selected) return;
     const { member, monitors = [], accusations = [], verdict } = found;
-    const status = word(member.status, "MEMBER_STATUS_");
+    const status = statusOf(member);
     const other = (node) => h("button", { class: "link", onclick: () => this.select(node) }, node);
     const watches = Object.entries(this.monitors).filter(([who, by]) => by.includes(name) && this.ring.lives(who)).map(([who]) => who);
     const facts = [
@@ -209,7 +211,7 @@ export class Cluster {
         outcome.textContent = await work().catch((error) => error.message);
       },
     }, text);
-    const gone = status === "dead" || status === "left";
+    const gone = ["dead", "stopped", "left"].includes(status);
     show(
       this.aside,
       this.title(name, status),

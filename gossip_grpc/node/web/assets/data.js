@@ -10,7 +10,7 @@ import { describeFailure, notify, track } from "./results.js";
 import { linkTo, setOptions } from "./route.js";
 import { MAX_PAGE_SIZE, PAGE, paced, PrefixTable } from "./table.js";
 import { describeValue, quoted, readText, restoreLineEndings, toBase64, visible } from "./text.js";
-import { liveTime, secondsLeft } from "./times.js";
+import { liveTime, parseDuration, secondsLeft } from "./times.js";
 
 const LONG = 160; // characters of a value in the table
 const ELEMENTS_PAGE = 500;
@@ -19,7 +19,15 @@ const MAX_SEARCH_IDLE = 60000; // milliseconds between reloads of those keys, wh
 const SEPARATORS = { "/": "Folders by /", ":": "Folders by :", ".": "Folders by .", none: "No folders" };
 
 const short = (value) => (value.length > LONG ? `${value.slice(0, LONG)}…` : value);
-const seconds = (properties) => input({ type: "number", min: 0.001, step: "any", ...properties });
+const toDuration = (text) => `${parseDuration(text).toFixed(3)}s`;
+
+// A field for a duration. A number field would silently drop the unit of "5m".
+function seconds({ min = 0.001, ...properties }) {
+  const field = input({ title: "Seconds, or a duration such as 5m, 1h30m or 7d", ...properties });
+  field.addEventListener("input", () => field.setCustomValidity(!field.value || parseDuration(field.value) >= min ? "" : `${field.title}.`));
+  return field;
+}
+
 const NO_UNDO = "This applies to all nodes, and cannot be undone.";
 
 // The fields of a put that end when an entry or a version ends.
@@ -186,13 +194,13 @@ export class Keys extends PrefixTable {
   }
 
   row(entry) {
-    const { key, value, dot, clock, nodeBound } = entry;
+    const { key, value, dot, clock, nodeBound, writtenBy = dot?.origin.nodeId } = entry;
     if (entry.isFolder) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, this.linkToFolder(key, key, { class: "folder" })));
     if (!dot) return h("tr", {}, h("th", { scope: "row", colspan: 5 }, h("button", { class: "link", onclick: () => this.openKey(key) }, visible(key))));
     const left = entry.expireTime && liveTime("left", entry.expireTime);
     const ends = [left, left && nodeBound && ", ", nodeBound && "with its node"];
     return h("tr", {}, this.opener(entry), h("td", { class: "value" }, h("span", { class: "clamped" }, short(describeValue(value))), entry.flags && h("small", {}, ` flags ${entry.flags}`)),
-      h("td", {}, h("span", { class: "clamped writer", title: dot.origin.nodeId }, dot.origin.nodeId)), h("td", {}, writeTime(clock)), h("td", {}, ends));
+      h("td", {}, h("span", { class: "clamped writer", title: writtenBy }, writtenBy)), h("td", {}, writeTime(clock)), h("td", {}, ends));
   }
 
   async openKey(key) {
@@ -222,7 +230,7 @@ export class Keys extends PrefixTable {
         value: readValue(),
         ...(kept?.flags && { flags: kept.flags }),
         nodeBound: kept && given.nodeBound === Boolean(entry.nodeBound) ? kept.nodeBound : given.nodeBound,
-        ...(kept && given.ttl === shownTtl ? keepExpiry(kept) : given.ttl && { ttl: `${Number(given.ttl).toFixed(3)}s` }),
+        ...(kept && given.ttl === shownTtl ? keepExpiry(kept) : given.ttl && { ttl: toDuration(given.ttl) }),
       };
     };
     const save = async (given, signal) => {
@@ -252,7 +260,7 @@ export class Keys extends PrefixTable {
     const opened = dialog(entry ? "Edit a key" : "New key", [
       { name: "key", label: "Key", input: key },
       { name: "value", label, input: value },
-      { name: "ttl", label: `TTL in seconds${shownTtl && " (unchanged, it keeps the expiry time)"}`, input: seconds({ value: shownTtl, placeholder: "never" }) },
+      { name: "ttl", label: `TTL in seconds, or like 5m${shownTtl && " (unchanged, it keeps the expiry time)"}`, input: seconds({ value: shownTtl, placeholder: "never" }) },
       { name: "nodeBound", label: binding, input: input({ type: "checkbox", checked: Boolean(entry?.nodeBound) }) },
     ], [{ name: "Save", work: save }, ...(entry ? [{ name: "Delete", work: remove }] : [])]);
     value.parentElement.after(editor.status);
@@ -284,7 +292,7 @@ export class Counters extends PrefixTable {
 
   // The fields that select the window; null for permanent counters.
   get selection() {
-    return this.window.value ? { window: `${this.window.value}s`, ago: Number(this.ago.value) } : null;
+    return parseDuration(this.window.value) > 0 ? { window: toDuration(this.window.value), ago: Number(this.ago.value) } : null;
   }
 
   // A window ends without any write.
@@ -307,7 +315,7 @@ export class Counters extends PrefixTable {
   add(key, amount, keep = "") {
     const request = { key, amount: String(amount), requestId: requestId() };
     if (!this.selection) return this.change("Add", request, `Added ${amount} to`);
-    return this.change("AddWindow", { ...request, window: this.selection.window, ...(keep && { keep: `${keep}s` }) }, `Added ${amount} to`);
+    return this.change("AddWindow", { ...request, window: this.selection.window, ...(keep && { keep: toDuration(keep) }) }, `Added ${amount} to`);
   }
 
   row(counter) {
@@ -342,14 +350,14 @@ export class Counters extends PrefixTable {
     };
     if (counter) actions.push({ name: "Reset to 0", work: confirmed("Reset", "Reset") });
     if (counter && !window) actions.push({ name: "Delete", work: confirmed("Delete", "Deleted") });
-    dialog(counter ? "Change a counter" : "New counter", fields, actions, window ? `Increments go to the current window of ${this.window.value} s.` : "");
+    dialog(counter ? "Change a counter" : "New counter", fields, actions, window ? `Increments go to the current window of ${parseDuration(this.window.value)} s.` : "");
     (counter ? amount : key).select();
   }
 
   checkLimit() {
     const result = h("p", { role: "status" });
     const check = async ({ key, limit, window, amount, sliding }) => {
-      const request = { key, limit, window: `${window}s`, amount, sliding, requestId: requestId() };
+      const request = { key, limit, window: toDuration(window), amount, sliding, requestId: requestId() };
       const { allowed, remaining = "0", resetAfter } = await call("Counter", "Limit", request);
       result.textContent = `${allowed ? "Allowed" : "Rejected"}: ${remaining} remaining, resets in ${duration(Number.parseFloat(resetAfter))}.`;
       this.refresh();
@@ -415,12 +423,12 @@ export class Sets extends PrefixTable {
     const add = ({ key, element, ttl, nodeBound }) => {
       const request = { key: set?.key ?? key, elements: [{ text: element }] };
       if (!ttl && !nodeBound) return call("Set", "Add", request);
-      return call("Set", "AddEphemeral", { ...request, nodeBound, ...(ttl && { ttl: `${ttl}s` }) });
+      return call("Set", "AddEphemeral", { ...request, nodeBound, ...(ttl && { ttl: toDuration(ttl) }) });
     };
     const opened = dialog(set ? visible(set.key) : "New set", [
       { name: "key", label: "Set", input: key },
       { name: "element", label: "Element", input: element },
-      { name: "ttl", label: "TTL in seconds", input: seconds({ placeholder: "never" }) },
+      { name: "ttl", label: "TTL in seconds, or like 5m", input: seconds({ placeholder: "never" }) },
       { name: "nodeBound", label: "Hide it while this node is down", input: input({ type: "checkbox" }) },
     ], [{ name: "Add", work: (given) => this.write(track(add(given), `Added ${quoted(given.element)}.`)) }]);
     if (set) {

@@ -1,6 +1,6 @@
 // Modal forms, and the question that precedes each action that destroys data.
 
-import { h } from "./dom.js";
+import { findFallback, h } from "./dom.js";
 import { describeFailure, notify, UNKNOWN } from "./results.js";
 
 const SLOW = 2000; // milliseconds after which a form says that it is still waiting
@@ -10,7 +10,16 @@ export const input = (properties = {}) => h("input", { autocomplete: "off", spel
 // `leave` runs when the browser goes to another view, as with Back.
 export function open(element, leave = () => element.close()) {
   addEventListener("hashchange", leave);
-  element.addEventListener("close", () => { removeEventListener("hashchange", leave); element.remove(); });
+  const row = document.activeElement?.closest("[data-key]");
+  const list = row?.parentElement;
+  element.addEventListener("close", () => {
+    removeEventListener("hashchange", leave);
+    element.remove();
+    if (!list || document.activeElement !== document.body) return;
+    // The row that has opened the dialog was replaced or deleted meanwhile.
+    const successor = [...list.children].find(({ dataset }) => dataset.key === row.dataset.key);
+    (successor?.querySelector("button, a") ?? findFallback(list))?.focus();
+  });
   document.body.append(element);
   element.showModal();
   return element;
@@ -75,6 +84,9 @@ export function dialog(title, fields, actions, text = "") {
     event.preventDefault();
     leave();
   };
+  // Cancel, a reload and closing the tab ask first only if a text may be lost, and not for a token or a number.
+  const hasEditedText = () => isEdited() && fields.some(({ input }) => input.tagName === "TEXTAREA");
+  addEventListener("beforeunload", (event) => hasEditedText() && event.preventDefault(), { signal: closed.signal });
   const onclose = () => {
     if (isRunning && trouble.textContent === UNKNOWN) notify(UNKNOWN, { isFailure: true }); // until `work` knows better
     closed.abort();
@@ -91,7 +103,7 @@ export function dialog(title, fields, actions, text = "") {
       "p",
       { class: "actions" },
       h("button", { class: "primary" }, first.name),
-      h("button", { type: "button", class: "quiet", onclick: () => element.close() }, "Cancel"),
+      h("button", { type: "button", class: "quiet", onclick: () => (hasEditedText() && !isRunning ? leave() : element.close()) }, "Cancel"),
       others.map(({ name, work }) => h("button", { type: "button", class: "danger", onclick: () => run(work) }, name)),
     ),
   )), leave);

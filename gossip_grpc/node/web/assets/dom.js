@@ -1,6 +1,7 @@
 // DOM helpers. Text is never inserted as HTML, because keys and values are untrusted.
 
 const SVG = "http://www.w3.org/2000/svg";
+const CONTROLS = "button, a, input";
 
 function fill(element, properties, children) {
   for (const [name, value] of Object.entries(properties ?? {})) {
@@ -37,16 +38,39 @@ export function reconcile(parent, items, key, make) {
       if (!first) next.classList.add("changed");
       if (element) {
         if (place === element) place = next;
-        const focused = element.contains(document.activeElement);
-        element.replaceWith(next);
-        if (focused) next.querySelector("button, a, input")?.focus();
+        keepFocus(element, () => element.replaceWith(next), next);
       }
       element = next;
     }
     if (element === place) place = place.nextElementSibling;
-    else parent.insertBefore(element, place);
+    else keepFocus(element, () => parent.insertBefore(element, place));
   }
-  for (const element of known.values()) element.remove();
+  for (const element of known.values()) {
+    const [hadFocus, neighbour] = [element.contains(document.activeElement), element.previousElementSibling ?? element.nextElementSibling];
+    element.remove();
+    if (hadFocus) (neighbour?.querySelector(CONTROLS) ?? findFallback(parent))?.focus();
+  }
+}
+
+// Where the focus goes if its control is gone.
+export const findFallback = (element) => (element.closest("dialog") ?? document.getElementById("view")).querySelector(CONTROLS);
+
+// Makes a change that removes or moves controls, and then focuses the one in the same place.
+export function keepFocus(element, change, successor = element) {
+  const index = [...element.querySelectorAll(CONTROLS)].indexOf(document.activeElement);
+  change();
+  const controls = successor.querySelectorAll(CONTROLS);
+  if (index >= 0) (controls[index] ?? controls[0])?.focus({ preventScroll: true });
+}
+
+// Gives each cell the name of its column, for a narrow screen that shows no header.
+export function labelCells(row, columns) {
+  let column = 0;
+  for (const cell of row.cells) {
+    if (cell.tagName === "TD" && cell.colSpan === 1 && columns[column]) cell.dataset.label = columns[column];
+    column += cell.colSpan;
+  }
+  return row;
 }
 
 export const compareNames = new Intl.Collator("en", { numeric: true }).compare;

@@ -2,7 +2,7 @@
 
 import { call, follow, hasToken, requestId } from "./api.js";
 import { dialog } from "./dialog.js";
-import { clock, h } from "./dom.js";
+import { clock, h, keepFocus } from "./dom.js";
 import { describeFailure, track } from "./results.js";
 import { describeValue, quoted, visible } from "./text.js";
 
@@ -54,7 +54,8 @@ export class Events {
     const choice = (topic, name, count) => h("button", {
       "aria-pressed": String(topic === this.topic), onclick: () => { this.topic = topic; this.draw(); },
     }, name, h("small", {}, count));
-    this.topics.replaceChildren(choice("", "All topics", this.events.length), ...[...counted].sort().map(([topic, count]) => choice(topic, visible(topic), count)));
+    const choices = [...counted].sort().map(([topic, count]) => choice(topic, visible(topic), count));
+    keepFocus(this.topics, () => this.topics.replaceChildren(choice("", "All topics", this.events.length), ...choices));
     const shown = this.events.filter(({ topic }) => !this.topic || topic === this.topic);
     this.list.replaceChildren(...shown.map(({ topic, payload, publishTime, dot }) => h(
       "li",

@@ -4,7 +4,7 @@
 import { call, hasToken, nodeTime, readEntry } from "./api.js";
 import { describeCurrent } from "./changes.js";
 import { confirm, input, open } from "./dialog.js";
-import { h, plural, show } from "./dom.js";
+import { h, labelCells, plural, show } from "./dom.js";
 import { describeFailure } from "./results.js";
 import { describeValue, quoted, visible } from "./text.js";
 
@@ -140,14 +140,14 @@ export function openHistory(key, write, title = "History", options = {}) {
   const row = (version) => {
     const { credential, name, host } = version.author ?? {};
     const isCurrent = version.state === "VERSION_STATE_CURRENT";
-    return h("tr", {},
+    return labelCells(h("tr", {},
       isListing && h("th", { scope: "row" }, h("button", { class: "link", title: version.key, onclick: () => openHistory(version.key, write) }, visible(version.key))),
       h("td", { class: "whole" }, writeTime(version.clock)),
-      h("td", { class: "whole" }, version.dot.origin.nodeId),
+      h("td", { class: "whole" }, version.writtenBy ?? version.dot.origin.nodeId),
       h("td", { class: "whole" }, credential || name || host || "", h("small", {}, [credential && name, (credential || name) && host].filter(Boolean).join(", "))),
       h("td", { class: version.isDelete ? "value quiet" : "value" }, h("span", { class: "clamped", title: content(version).slice(0, LONG) }, content(version).slice(0, LONG))),
       h("td", { class: isCurrent ? null : "quiet" }, ending(version)),
-      h("td", {}, !isCurrent && h("button", { onclick: () => report(restore(version)) }, "Restore")));
+      h("td", {}, !isCurrent && h("button", { onclick: () => report(restore(version)) }, "Restore"))), columns);
   };
 
   function describeEmpty() {

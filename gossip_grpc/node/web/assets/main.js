@@ -95,14 +95,17 @@ async function pollOverview(signal) {
   }
 }
 
-function showStatus({ nodeId, cluster: name, ready, membersAlive, members, sync }) {
+function showStatus({ nodeId, cluster: name, ready, membersAlive = 0, members = 0, sync, downVoters = [], siteVoters }) {
   document.title = `${nodeId} – ${name}`;
   find("cluster-name").textContent = name;
-  const state = `${ready ? "" : "not ready, "}sees ${membersAlive ?? 0} of ${members ?? 0} members alive`;
-  const status = sync.status.replace("SYNC_STATUS_", "").replace("_", " ").toLowerCase();
+  const state = `${ready ? "" : "not ready, "}sees ${membersAlive} of ${members} members alive`;
+  const synced = sync.status.replace("SYNC_STATUS_", "").replace("_", " ").toLowerCase();
+  const voters = downVoters.length > 0 && `${downVoters.length} of ${siteVoters.length} voters down`;
+  const status = [(sync.problem || !voters) && synced, voters].filter(Boolean).join(", ");
+  const isWell = !sync.problem && !voters && 2 * membersAlive > members;
   if (find("node").dataset.state === nodeId + state + status) return;
   find("node").dataset.state = nodeId + state + status;
-  const badge = h("span", { id: "sync", class: `badge ${sync.problem ? "suspect" : "alive"}` }, status);
+  const badge = h("span", { id: "sync", class: `badge ${isWell ? "alive" : "suspect"}` }, status);
   find("node").replaceChildren(h("strong", {}, nodeId), ` ${state} `, badge);
 }
 

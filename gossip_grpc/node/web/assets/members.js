@@ -6,7 +6,7 @@ import { describeMaintenance } from "./services.js";
 import { contains, Table } from "./table.js";
 
 const COLUMNS = ["Member", "Status", "Peer address", "Version", "Tags"];
-const STATUSES = ["dead", "suspect", "alive", "left"]; // in the order of the rows
+const STATUSES = ["dead", "suspect", "stopped", "alive", "left"]; // in the order of the rows
 
 const LOCAL_ZONES = "the zones without the profile wan"; // together they are the site without a name
 

@@ -54,7 +54,7 @@ export class Ring {
     const layout = names.map((name) => `${name}/${members.get(name).zone}`).join();
     if (layout !== this.layout) this.lay(names);
     this.layout = layout;
-    const doubtful = names.filter((name) => ["suspect", "dead"].includes(members.get(name).status));
+    const doubtful = names.filter((name) => ["suspect", "dead", "stopped"].includes(members.get(name).status));
     this.element.toggleAttribute("data-crowded", doubtful.length > MAX_LABELS);
     for (const name of names) {
       const dot = this.dots.get(name);

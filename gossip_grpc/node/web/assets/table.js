@@ -2,7 +2,7 @@
 
 import { hasToken } from "./api.js";
 import { input } from "./dialog.js";
-import { h, plural, reconcile } from "./dom.js";
+import { h, labelCells, plural, reconcile } from "./dom.js";
 import { readRoute, savePosition, setOptions } from "./route.js";
 import { quoted, visible } from "./text.js";
 
@@ -43,6 +43,7 @@ export const contains = (query, ...texts) => texts.some((text) => text?.toLowerC
 export class Table {
   constructor(noun, columns, searchLabel) {
     this.noun = noun;
+    this.columns = columns;
     this.empty = `There are no ${noun}s yet.`;
     this.options = readRoute().options;
     this.query = this.options.q ?? "";
@@ -81,7 +82,7 @@ export class Table {
     this.reading = true;
     try {
       const { items, summary, hasMore } = await this.read();
-      reconcile(this.body, items, (item) => item.key, (item) => this.row(item));
+      reconcile(this.body, items, (item) => item.key, (item) => labelCells(this.row(item), this.columns));
       this.more.hidden = !hasMore;
       if (this.element.isConnected && this.size !== (history.state?.size ?? PAGE)) savePosition({ size: this.size });
       this.summary.textContent = items.length ? summary : "";
