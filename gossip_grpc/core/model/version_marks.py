@@ -10,7 +10,8 @@ from typing import Any
 
 from gossip_grpc.core.model.records import Member
 
-_UNMARKED_LEVEL = 13
+UNMARKED_LEVEL = 13
+"""The level of a member that announces none."""
 
 _FLAGS = {
     "nv": "is_non_voter",
@@ -33,6 +34,8 @@ _MARK_WITH_VALUE = re.compile(
 
 def write_marks(member: Member, *, with_unknown_fields: bool = False) -> str:
     """Return a member's version with its marks. The disk has no other place for unknown fields."""
+    if member.level == UNMARKED_LEVEL and "+" in member.version:
+        return member.version
     marks = [member.version, f"+level{member.level}+mem{member.max_data_bytes}", _TIMED_HOLDS_MARK]
     marks += (f"+{mark}" for mark, field in _FLAGS.items() if getattr(member, field))
     marks += (f"+was{generation}" for generation in member.earlier_generations)
@@ -44,9 +47,12 @@ def write_marks(member: Member, *, with_unknown_fields: bool = False) -> str:
 
 
 def read_marks(member: Member) -> Member:
-    """Return a member whose fields have the values that the marks in its version give."""
+    """Return a member whose fields have the values that the marks in its version give.
+
+    A record of an earlier release keeps its marks, so that it is stored and relayed as it was written.
+    """
     release, *marks = member.version.split("+")
-    fields: dict[str, Any] = {"level": _UNMARKED_LEVEL}
+    fields: dict[str, Any] = {}
     generations = []
     for mark in marks:
         if mark in _FLAGS:
@@ -62,4 +68,5 @@ def read_marks(member: Member) -> Member:
                     fields[name] = bytes.fromhex(found[name])
                 case _:
                     fields[name] = int(found[name])
-    return member._replace(version=release, earlier_generations=tuple(generations), **fields)
+    fields |= {"version": release} if "level" in fields else {"level": UNMARKED_LEVEL}
+    return member._replace(earlier_generations=tuple(generations), **fields)

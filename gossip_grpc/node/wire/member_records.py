@@ -6,7 +6,7 @@ from typing import Any
 from google.protobuf.unknown_fields import UnknownFieldSet
 
 from gossip_grpc.core.model.records import Member
-from gossip_grpc.core.model.version_marks import read_marks, write_marks
+from gossip_grpc.core.model.version_marks import UNMARKED_LEVEL, read_marks, write_marks
 from gossip_grpc.gen.gossip.v1 import peer_pb2
 from gossip_grpc.node.wire.common import malformed_error
 
@@ -71,7 +71,7 @@ def decode_member(message: peer_pb2.MemberRecord) -> Member:
         message.is_retired,
         message.first_incarnation,
     )
-    if message.level:
+    if message.level > UNMARKED_LEVEL:
         member = member._replace(
             version=message.version.partition("+")[0],
             earlier_generations=tuple(message.earlier_generations),

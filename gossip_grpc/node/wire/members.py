@@ -39,7 +39,7 @@ def encode_member(engine: Engine, record: Record, now: float) -> cluster_pb2.Mem
         client_address=member.client_address,
         zone=member.zone,
         tags=dict(member.tags),
-        version=member.version,
+        version=member.version.partition("+")[0],
         status=_NUMBERS[membership.status(name)],
         reachable=is_reachable(membership.status(name), answered=membership.directory.is_reachable(name)),
         phi=None if phi is None else round(phi, 3),

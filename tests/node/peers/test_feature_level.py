@@ -3,7 +3,7 @@
 import pytest
 
 from gossip_grpc.core.model.records import Member
-from gossip_grpc.core.model.version_marks import read_marks, write_marks
+from gossip_grpc.core.model.version_marks import write_marks
 from gossip_grpc.core.replica.feature_level import CURRENT_LEVEL, cluster_level, level_of, require_current_level
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason, RemoteError
@@ -56,11 +56,11 @@ def test_a_later_release_needs_no_marks():
     assert decode_member(peer_pb2.MemberRecord(**encode_member_fields(FULL) | {"version": "0.14.0"})) == FULL
 
 
-def test_a_record_of_the_last_release_has_its_level():
-    old = read_marks(Member(1, "a:1", version="0.13.0+mem5+nv+strict+groups+holds+list0123abcd"))
-    assert old == Member(1, "a:1", version="0.13.0", level=13, max_data_bytes=5, is_non_voter=True)._replace(
-        list_checksum="0123abcd"
-    )
+def test_a_record_of_the_last_release_has_its_level_and_is_relayed_with_its_marks():
+    version = "0.13.0+mem5+nv+strict+groups+holds"
+    old = decode_member(peer_pb2.MemberRecord(incarnation=1, peer_address="a:1", version=version))
+    assert old == Member(1, "a:1", version=version, level=13, max_data_bytes=5, is_non_voter=True)
+    assert decode_member(peer_pb2.MemberRecord(**encode_member_fields(old))) == old
 
 
 def test_a_checksum_that_could_pass_for_marks_is_rejected():

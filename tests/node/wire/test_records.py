@@ -59,7 +59,7 @@ contents = st.builds(
     st.booleans(),
     st.floats(0.0, MAX_UNIX_SECONDS),
     first_incarnation=st.integers(0, UINT64),
-    level=st.integers(13, 2**32 - 1),
+    level=st.integers(14, 2**32 - 1),
     max_data_bytes=st.integers(0, UINT64),
     list_checksum=st.sampled_from(["", "0123abcd"]),
     earlier_generations=st.lists(st.integers(0, UINT64), max_size=4).map(tuple),
