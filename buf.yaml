@@ -11,4 +11,5 @@ breaking:
   ignore:
     # Only nodes speak it. They compare the versions of their protocol.
     - proto/gossip/v1/peer.proto
+    - proto/gossip/v1/peer_discovery.proto
     - proto/gossip/v1/peer_history.proto

@@ -5,6 +5,7 @@ inputs:
     # The peer protocol is internal.
     exclude_paths:
       - proto/gossip/v1/peer.proto
+      - proto/gossip/v1/peer_discovery.proto
       - proto/gossip/v1/peer_history.proto
 plugins:
   - local: [go, tool, protoc-gen-go]

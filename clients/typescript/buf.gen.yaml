@@ -4,6 +4,7 @@ inputs:
   - directory: ../../proto
     exclude_paths:
       - ../../proto/gossip/v1/peer.proto
+      - ../../proto/gossip/v1/peer_discovery.proto
       - ../../proto/gossip/v1/peer_history.proto
 plugins:
   - local: protoc-gen-es

@@ -31,8 +31,7 @@ def check_interval(text: str, folder: Path) -> Any:
     file = folder / "services.toml"
     file.write_text(f'[[service]]\nname = "db"\nport = 1\ncheck = {{interval = {json.dumps(text)}, target = "tcp://"}}')
     [definition] = definitions.read_services(str(file), "127.0.0.1")
-    assert definition.check is not None
-    return definition.check.interval
+    return definition.checks[0].check.interval.ToTimedelta().total_seconds()
 
 
 def request(field: str, text: str) -> Any:

@@ -22,7 +22,7 @@ def read_access(path):
 
 def read_service(path):
     [claim] = read_services(path, "127.0.0.1")
-    return claim.instance.service, claim.instance.port
+    return claim.stored.instance.service, claim.stored.instance.port
 
 
 FILES = {

@@ -4,8 +4,8 @@ import pytest
 
 from gossip_grpc.common.request_ids import format_request_id
 from gossip_grpc.core.cleanup.eviction import CATCH_UP_PERIOD, CHECK_EVERY_TOMBSTONES, EvictionPolicy
-from gossip_grpc.core.crdt.failover_grace import key_of_fence
 from gossip_grpc.core.maintenance import RECEIPTS_EVICTED_EVENT
+from gossip_grpc.core.model.fence_keys import key_of_fence
 from gossip_grpc.core.model.limits import LOCK_PREFIX, Limits
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica.capacity import ProcessMemory
@@ -151,9 +151,9 @@ def test_a_fence_outlasts_its_record_only_briefly():
     run_until(engine, 100.0)
     engine.writes.clock_skew = 0.0
     run_until(engine, 150.0)
-    assert all(map(engine.store.leases.has_fence, keys))
+    assert all(engine.store.registers.get(key_of_fence(key, "a")) for key in keys)
     run_until(engine, 220.0)
-    assert list(filter(engine.store.leases.has_fence, keys)) == keys[:1]
+    assert [key for key in keys if engine.store.registers.get(key_of_fence(key, "a"))] == keys[:1]
 
 
 def test_a_full_replica_is_overflowing_until_a_sync_settles_the_deletes_that_it_has_received():

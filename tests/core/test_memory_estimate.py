@@ -62,11 +62,12 @@ def test_the_estimate_covers_what_a_replica_allocates(shape: str) -> None:
     assert allocated <= estimate(replica) <= 1.7 * allocated
 
 
-def test_an_instance_costs_more_at_the_node_that_runs_its_registration() -> None:
-    owner, replica = start(), start(B)
-    owner.store.write(Kind.REGISTER, f"{RESERVED_PREFIX}web", Lease("v", 0, True), 0.0)
-    sync(replica.store, owner.store, 0.0)
-    assert estimate(owner, DataType.SERVICES) > 3 * estimate(replica, DataType.SERVICES) > 0
+def test_what_discovery_keeps_besides_its_records_counts_as_services() -> None:
+    engine = start()
+    engine.store.write(Kind.REGISTER, f"{RESERVED_PREFIX}web", Lease("v", 0, True), 0.0)
+    of_record = estimate(engine, DataType.SERVICES)
+    engine.store.usage.count_service_state(5_000)
+    assert estimate(engine, DataType.SERVICES) == of_record + 5_000 > 5_000
 
 
 def test_the_estimate_returns_to_zero_when_the_data_has_expired() -> None:

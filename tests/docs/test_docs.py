@@ -107,7 +107,9 @@ def test_an_error_without_an_explanation_is_rejected() -> None:
 def test_the_api_reference_has_every_service_for_clients() -> None:
     schema = "".join(path.read_text() for path in (ROOT / "proto").rglob("*.proto"))
     headings = re.findall(r"^## (\w+Service)$", (ROOT / "docs" / "api.md").read_text(), re.MULTILINE)
-    assert {*headings, "PeerService", "PeerHistoryService"} == set(re.findall(r"^service (\w+)", schema, re.MULTILINE))
+    assert {*headings, "PeerService", "PeerHistoryService", "PeerDiscoveryService"} == set(
+        re.findall(r"^service (\w+)", schema, re.MULTILINE)
+    )
 
 
 def test_the_api_reference_has_the_type_and_the_comment_of_each_field() -> None:

@@ -218,7 +218,7 @@ async def test_a_drained_registration_does_not_hide_a_newer_one_after_a_move(sta
     await first.stop()
 
     def count_holders():  # with a shared holder, the result would depend on the order of the calls
-        instances = second.registry._state.instances.values()  # noqa: SLF001
+        instances = second.registry.state.registrations.instances.values()
         return [len({claim.caller for claim in held.claims.values()}) for held in instances]
 
     await until(lambda: count_holders() == [2] * len(programs))
@@ -239,7 +239,7 @@ async def test_a_reconnect_does_not_undo_a_deregistration(stack, connect, monkey
     for port, program in enumerate(programs, 8000):
         await program.call("register", "shop", "192.0.2.1", port)
     await agree_in_process(first, second)
-    monkeypatch.setattr(first.engine.store.leases, "on_instance_change", lambda _: None)  # as if it hung
+    monkeypatch.setattr(first.registry.catalog, "listeners", [])  # as if it hung
     for port, _ in enumerate(programs, 8000):
         await second.deregister("shop", port, address="192.0.2.1", scope="all")
     await first.stop()

@@ -27,6 +27,7 @@ def read_tree(root):
 def test_the_schema_is_exported_as_a_directory_or_an_archive(tmp_path):
     expected = read_tree(SCHEMA)
     del expected[Path("gossip/v1/peer.proto")], expected[Path("gossip/v1/peer_history.proto")]
+    del expected[Path("gossip/v1/peer_discovery.proto")]
 
     assert export(tmp_path / "new/folder").returncode == 0
     subprocess.run(["tar", "-xf", "-"], input=export("-").stdout, cwd=tmp_path, timeout=DEADLINE, check=True)

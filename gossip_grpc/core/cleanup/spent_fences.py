@@ -7,7 +7,7 @@ record's tombstone does that job. The fence is not deleted, because that delete 
 from itertools import islice
 from math import inf
 
-from gossip_grpc.core.crdt.failover_grace import find_fenced_key, key_of_fence
+from gossip_grpc.core.model.fence_keys import find_fenced_key, key_of_fence
 from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.model.timers import EXPIRED_RETENTION

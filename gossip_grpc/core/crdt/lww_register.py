@@ -28,6 +28,9 @@ from gossip_grpc.core.model.sorted_keys import SortedKeys
 
 _REGISTER = Kind.REGISTER  # avoids a slow enum lookup; see records.py
 
+_AFTER_RESERVED = chr(ord(RESERVED_PREFIX) + 1)
+"""The reserved keys sort before this, which is the quickest test for them."""
+
 
 class LWWRegisters:
     """The index of one store's registers.
@@ -41,13 +44,13 @@ class LWWRegisters:
         on_replaced: if set, is called with the old and the new write whenever a key's record changes, except for new
             keys that are merged in bulk. The new one is None if no known write has caused the change. A write that
             arrives after its successor counts as replaced by the key's current one.
-        on_reserved_change: if set, is called with a reserved key and its new record whenever that changes.
+        on_reserved_change: if set, is called with a reserved key whose record changes. Must not read the store.
     """
 
     def __init__(self, records: dict[str, Record], leases: Leases, changes: ChangeLog) -> None:
         self.keys = SortedKeys()
         self.on_replaced: Callable[[Record | None, Record | None], None] | None = None
-        self.on_reserved_change: Callable[[str, Record | None], None] | None = None
+        self.on_reserved_change: Callable[[str], None] | None = None
         self._records = records
         self._leases = leases
         self._changes = changes
@@ -61,6 +64,10 @@ class LWWRegisters:
     def get(self, key: str) -> Record | None:
         """Return the record of a key, or None if it is absent, deleted, expired or bound to a node that is down."""
         return self._if_visible(self._records.get(key))
+
+    def list_stored(self, prefix: str) -> list[str]:
+        """Return the keys with a prefix that are visible, or are node-bound and hidden."""
+        return [*self.keys.after(prefix), *self._leases.hidden_keys.after(prefix)]
 
     def read(self, key: str, now: float) -> Record | None:
         """Like `get`, but also check the TTL against `now`, because `get` sees an expiry only once it is processed."""
@@ -108,7 +115,7 @@ class LWWRegisters:
         if self.on_replaced is not None:
             self.on_replaced(old, None if cause is old else cause)
         if self.on_reserved_change is not None and key.startswith(RESERVED_PREFIX):
-            self.on_reserved_change(key, new)
+            self.on_reserved_change(key)
         if old is not None and old.origin.node_id == self._watched_node_id:
             self._on_watched_write(old, None if cause is old else cause)
         if self._changes.is_watched:
@@ -120,6 +127,8 @@ class LWWRegisters:
         """Notify watchers that a plain value has replaced an older plain value."""
         if self.on_replaced is not None:
             self.on_replaced(old, new)
+        if new.slot < _AFTER_RESERVED and self.on_reserved_change is not None:
+            self.on_reserved_change(new.slot)
         if self._changes.is_watched:
             self._changes.add(RegisterUpdate(new.slot, old, new, new, UpdateCause.WRITTEN))
 
@@ -138,11 +147,6 @@ class LWWRegisters:
         if self._changes.is_watched:
             before, after = (None, record) if is_visible else (record, None)
             self._changes.add(RegisterUpdate(record.slot, before, after, record, cause))
-
-    def touch(self, key: str) -> None:
-        """Notify the watchers of a visible key whose meaning another record has changed."""
-        if self._changes.is_watched and (record := self.get(key)) is not None:
-            self._changes.add(RegisterUpdate(key, record, record, record, UpdateCause.SHOWN))
 
     def collect_bulk_run(
         self, records: Sequence[Record], start: int, is_superseded: Callable[[Record], bool] | None
@@ -183,6 +187,9 @@ class LWWRegisters:
         values = {record.slot: record for record in records}
         self._records.update(values)
         self.keys.update(values)
+        if self.on_reserved_change is not None and min(values) < _AFTER_RESERVED:
+            for key in [key for key in values if key < _AFTER_RESERVED]:
+                self.on_reserved_change(key)
 
     def insert_expiring(self, records: list[Record], now: float) -> None:
         """Insert values with a TTL for keys that have no record yet; see `Leases.add_expiring`."""

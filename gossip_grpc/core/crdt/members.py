@@ -34,10 +34,11 @@ class MemberIndex:
         """Index an accusation, or report a new generation to the leases; see `RecordIndex` in store.py."""
         if cause.kind is Kind.MEMBER:
             self._on_member_record(old, new)
-            self._leases.service_stamps.clear()  # an instance has the zone and the network of its node
             old_origin, new_origin = (None if record is None else record.origin for record in (old, new))
             if new_origin != old_origin:
                 self._leases.on_generation_change(cause.slot, old_origin, new_origin, now)
+            if self._leases.on_member_change is not None:
+                self._leases.on_member_change(cause.slot, now, False)
             return
         target, accuser = cause.slot
         if new is not None:

@@ -101,7 +101,7 @@ class SlotTable:
         self.counters = PNCounters(self.get, coverage.covers, tombstones, changes, origin.node_id, self.windows)
         self.receipts = self.counters.receipts
         self.sets = ORSets(self.by_kind[Kind.SET_ELEMENT], self.leases, changes)
-        self.usage = Usage(origin.node_id, self.windows, self.sets.keys)
+        self.usage = Usage(self.windows, self.sets.keys)
         self.events = EventBuffer(coverage, changes)
         self.marks = MemberMarks()
         self.members = MemberIndex(self.leases, self.marks.on_member_record)

@@ -77,8 +77,6 @@ _LINEAGE_BYTES = 230
 """What a touch or a conditional write knows of the write that it builds on."""
 _WINDOW_RECEIPT_BYTES = 1_000
 """What a receipt needs to expire with its window."""
-_LOCAL_INSTANCE_BYTES = 4_500
-"""The registry's state and tasks for a service instance that is registered at this node."""
 
 
 class TypeUsage(NamedTuple):
@@ -100,17 +98,15 @@ class Usage:
     """The totals of one store.
 
     Args:
-        node_id: the ID of the store's node.
         set_keys: the keys of the sets that have elements.
 
     Attributes:
         value_bytes: bytes of all values that the store holds.
     """
 
-    def __init__(self, node_id: str, windows: ShareTables, set_keys: Sized) -> None:
+    def __init__(self, windows: ShareTables, set_keys: Sized) -> None:
         self.value_bytes = 0
         self._other_bytes = 0  # all that the records take besides their values
-        self._node_id = node_id
         self._windows = windows
         self._set_keys = set_keys
         self._totals = {data_type: _TypeTotals() for data_type in DataType}
@@ -128,6 +124,11 @@ class Usage:
         totals.records += sign
         totals.value_bytes += size
         self.value_bytes += size
+
+    def count_service_state(self, size: int) -> None:
+        """Count bytes that the registry takes or frees outside the store: decoded records, and its own checks."""
+        self._totals[_SERVICES].extra_bytes += size
+        self._other_bytes += size
 
     def bytes_of(self, record: Record) -> int:
         """The estimated memory of one record."""
@@ -147,9 +148,7 @@ class Usage:
             return size + _TOMBSTONE_BYTES
         if lease is not None:
             size += _TTL_BYTES[record.kind] if lease.expires_at else _NODE_BOUND_BYTES
-        if data_type is _SERVICES and record.origin.node_id == self._node_id:
-            size += _LOCAL_INSTANCE_BYTES
-        elif data_type is _RECEIPTS:
+        if data_type is _RECEIPTS:
             size += _text_bytes(record.slot[1]) + (0 if record.window is None else _WINDOW_RECEIPT_BYTES)
         elif data_type is _EVENTS:
             event = record.content

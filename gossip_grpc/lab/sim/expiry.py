@@ -41,8 +41,6 @@ def is_expired(host: SimulatedHost, record: Record, now: float) -> bool | None:
 
 def is_tombstoned(host: SimulatedHost, record: Record) -> bool:
     """Whether a lease is a tombstone at a node. A lease that only the wall clock hides is not."""
-    if host.store.leases.grace.covers(record) and host.store.registers.get(record.slot) is record:
-        return False  # a service instance outlives its generation; checkers/services.py checks that it ends
     member = host.store.members().get(record.origin.node_id)
     return record.is_released or (lease_of(record).node_bound and (member is None or member.origin != record.origin))
 

@@ -55,7 +55,7 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.purges import faults as purge_faults
 from gossip_grpc.lab.sim.reuse import faults as reuse_faults
 from gossip_grpc.lab.sim.stops import faults as stop_faults
-from gossip_grpc.node.discovery import instances as instances_module
+from gossip_grpc.node.discovery import listing as listing_module
 from gossip_grpc.node.discovery.deadlines import Deadlines
 
 
@@ -810,7 +810,7 @@ def claims_never_expire() -> list[Patch]:
 
 def draining_worker_wins() -> list[Patch]:
     """The newest record defines an instance, so one draining worker hides the others."""
-    return [(instances_module, "merge_records", lambda records: max(records, key=lambda one: one.version))]
+    return [(listing_module, "merge_records", lambda records: max(records, key=lambda one: one.version))]
 
 
 FAULTS: dict[str, Callable[[], list[Patch]]] = {

@@ -347,11 +347,6 @@ def _image_differences(one: Store, other: Store) -> dict[str, tuple[object, obje
     for dot, end in before["timers"].items():  # timers are stored as remaining time, which causes rounding
         if dot in after["timers"] and isclose(cast("float", end), cast("float", after["timers"][dot]), abs_tol=1e-6):
             after["timers"][dot] = end
-    for stored in one.snapshot()().stored:  # a grace period is not stored, so a restart ends an abandoned instance
-        record, member = stored.record, one.members().get(stored.record.origin.node_id)
-        is_abandoned = member is None or member.origin != record.origin
-        if is_abandoned and stored.since is None and one.leases.grace.covers(record) and record.dot in after["records"]:
-            after["records"][record.dot] = before["records"][record.dot]
     found: dict[str, tuple[object, object]] = {}
     for name, parts in before.items():
         if parts != after[name]:

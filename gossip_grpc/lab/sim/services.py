@@ -10,13 +10,13 @@ from typing import NamedTuple, Protocol
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import ProtocolError
-from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.scenario import Action
 from gossip_grpc.node.discovery import instances, merge
 from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, Health, InstanceClaim, LocalInstance
-from gossip_grpc.node.discovery.registrations import Registrations
+from gossip_grpc.node.discovery.state import RegistryState
 
 FAILOVER_GRACE = 30.0
 """The default of `Config.failover_grace`."""
@@ -80,7 +80,8 @@ class SimulatedRegistry:
     def __init__(self, world: _World, host: SimulatedHost, engine: Engine) -> None:
         self.host = host
         self.engine = engine
-        self.state = Registrations(engine, self, FAILOVER_GRACE)
+        self.state = RegistryState(engine, self, FAILOVER_GRACE)
+        self.registrations = self.state.registrations
         self.calls: dict[tuple[str, str], HoldCall] = {}
         self.last_served = world.now
         self._world = world
@@ -91,14 +92,18 @@ class SimulatedRegistry:
     @property
     def is_serving(self) -> bool:
         """Whether the process runs, and responds to clients."""
-        return self.host.engine is self.engine and self._is_restored and not (self.host.paused or self.state.is_closed)
+        return (
+            self.host.engine is self.engine
+            and self._is_restored
+            and not (self.host.paused or self.registrations.is_closed)
+        )
 
     def has_expired(self, service: str) -> bool:
         """Whether this process has had a TTL for a service, and no longer has it."""
         return service in self._with_ttl and service not in self._list_ttls()
 
     def _list_ttls(self) -> set[str]:
-        return {held.instance.service for held in self.state.instances.values() if TTL_CLAIM in held.claims}
+        return {held.instance.service for held in self.registrations.instances.values() if TTL_CLAIM in held.claims}
 
     def _now(self) -> float:
         return self.host.monotonic_time(self._world.now)
@@ -113,7 +118,7 @@ class SimulatedRegistry:
         """Follow the node's stage, and set the timer."""
         if self.engine.leaving:
             self.state.close()
-        self.state.take_changes()
+        self.registrations.take_changes()
         self._with_ttl |= self._list_ttls()
         if self.is_serving:
             self.last_served = self._world.now
@@ -146,22 +151,22 @@ class SimulatedRegistry:
             instance.health = instances.DRAINING if is_draining else instances.HEALTHY
             claim = _build_claim(instance, worker, merge.identify_holder(worker.removesuffix("trial")))
             claim = claim._replace(is_unique=worker.startswith("r"))
-            if self.state.was_deregistered(claim):
+            if self.registrations.was_deregistered(claim):
                 return False
-            self.calls[service, worker] = HoldCall(self.state.register(claim, (worker,), now), claim)
+            self.calls[service, worker] = HoldCall(self.registrations.register(claim, (worker,), now), claim)
         elif action.verb == "release":
             if (call := self.calls.pop((service, args[0]), None)) is None or call.is_ended:
                 return False
             if args[1]:
-                self.state.await_reconnect(call.held, call.claim, now)
-            self.state.release(call.held, (args[0],), now)
+                self.registrations.await_reconnect(call.held, call.claim, now)
+            self.registrations.release(call.held, (args[0],), now)
         elif action.verb == "renew":
             instance.ttl.FromMilliseconds(round(1000 * args[0]))
-            self.state.register(_build_claim(instance, "", merge.TTL_HOLDER), TTL_CLAIM, now, args[0])
+            self.registrations.register(_build_claim(instance, "", merge.TTL_HOLDER), TTL_CLAIM, now, args[0])
         elif action.verb == "deregister":
-            self.state.deregister(key, self.host.name if args[0] else None, now)
-        elif action.verb == "unhealthy" and (held := self.state.instances.get(key)) is not None:
-            self.state.on_health(held, Health(cause="connection refused"), now)
+            self.state.deregister(instance, self.host.name if args[0] else None, now)
+        elif action.verb == "unhealthy" and (held := self.registrations.instances.get(key)) is not None:
+            self.registrations.on_health(held, Health(cause="connection refused"), now)
         return True
 
     def apply_write[T](self, work: Callable[[float], T]) -> T:
@@ -175,8 +180,8 @@ class SimulatedRegistry:
         """No instance runs on a node's machine."""
         return False
 
-    def plan_check(self, stored: Check, instance: Instance) -> None:
-        """No instance has a check. The action `unhealthy` stands for its verdict."""
+    def report_removal(self, instance: Instance, cause: str) -> None:
+        """The checkers read the table instead."""
 
     def request_tick(self) -> None:
         """Nothing to do, because `after_input` follows every input."""

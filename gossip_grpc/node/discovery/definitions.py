@@ -1,57 +1,54 @@
-"""Registers the services listed in a TOML file, for applications that cannot register themselves.
+"""Reads the services file: a TOML file with services that cannot register themselves, and with checks of the machine.
 
 The file is part of the node's configuration, so its checks may run commands, which checks from clients may not.
 """
 
-import asyncio
 import os
-from collections.abc import Awaitable, Callable, Mapping
-from functools import partial
+from collections import Counter
+from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 from gossip_grpc.common import input_files, parsing, paths
 from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT
-from gossip_grpc.errors import ConfigError, LocalError, ProtocolError
+from gossip_grpc.errors import ConfigError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import checks, instances, labels
-from gossip_grpc.node.discovery.check_urls import check_storable
-from gossip_grpc.node.discovery.checks import CheckPlan
-from gossip_grpc.node.discovery.local_instance import InstanceClaim, LocalInstance
-from gossip_grpc.node.discovery.registrations import MAX_INSTANCES
-from gossip_grpc.node.discovery.registry import Registry
+from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
+from gossip_grpc.node.discovery import check_plans, instances, labels, rows
+from gossip_grpc.node.discovery.instances import MAX_INSTANCES
+from gossip_grpc.node.discovery.state import Definition
+from gossip_grpc.node.discovery.table import MAX_CHECKS, MAX_MACHINE_CHECKS
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.config.rules import Number, Rule
-from gossip_grpc.process.runtime.logs import get_logger
-from gossip_grpc.process.runtime.tasks import TaskSupervisor, run_in_daemon_thread
 
-FILE_POLL_INTERVAL = 1.0
-"""Seconds between reads of the file. A change applies after two identical reads, in case the file is being written."""
+MAX_STORED_PATH_LENGTH = 200
 
-FILE_READ_TIMEOUT = 10.0
-"""Seconds after which a slow read of the file is reported."""
-
-_KEYS = {"name", "port", "address", "tags", "check", "zone", "id", "metadata", "weight"}
+_KEYS = {"name", "port", "address", "tags", "check", "checks", "zone", "id", "metadata", "weight", "warning_weight"}
 _PORT = Number(kind=int, low=0, high=65535)
-_WEIGHT = Number(kind=int, low=1, high=MAX_WEIGHT)
-_CHECK_NUMBERS: dict[str, Rule] = {
-    "interval": checks.INTERVAL_RULE,
-    "timeout": checks.TIMEOUT_RULE,
-    "failures": Number(kind=int, low=1, high=checks.MAX_THRESHOLD),
-    "successes": Number(kind=int, low=1, high=checks.MAX_THRESHOLD),
+_WEIGHT, _WARNING_WEIGHT = Number(kind=int, low=1, high=MAX_WEIGHT), Number(kind=int, low=0, high=MAX_WEIGHT)
+_THRESHOLD = Number(kind=int, low=0, high=check_plans.MAX_THRESHOLD)
+_CHECK_DURATIONS: dict[str, Rule] = {
+    "interval": check_plans.INTERVAL_RULE,
+    "timeout": check_plans.TIMEOUT_RULE,
+    "heartbeat": check_plans.HEARTBEAT_RULE,
+}
+_CHECK_THRESHOLDS = "failures", "successes", "failures_before_warning"
+_CHECK_TYPES: dict[str, type] = {
+    **dict.fromkeys(("target", "id", "name", "notes", "method", "body", "tls_server_name"), str),
+    **dict.fromkeys(("follows_redirects", "has_warnings", "verifies_certificate", "resolves_host"), bool),
 }
 
 
-def read_services(path: str, address: str) -> list[InstanceClaim]:
-    """Read a services file. `address` is the default address of its services.
+def read_services(path: str, address: str) -> list[Definition]:
+    """Validate a services file, and return its services. `address` is their default address.
 
     Raises:
         ConfigError: the file is invalid; the message has one line per error.
     """
-    return _parse_services(path, _read_text(path), address)
+    return parse_services(path, read_text(path), address)[1:]
 
 
-def _read_text(path: str) -> str:
+def read_text(path: str) -> str:
     """Read the file. A pipe is rejected, because opening it would block until there is a writer."""
     place = Path(path)
     if path != os.devnull and paths.exists(place) and not (paths.is_file(place) or paths.is_dir(place)):
@@ -59,32 +56,41 @@ def _read_text(path: str) -> str:
     return input_files.read_text(path)
 
 
-def _parse_services(path: str, text: str, address: str) -> list[InstanceClaim]:
+def parse_services(path: str, text: str, address: str) -> list[Definition]:
+    """Return the checks of the machine as one definition, followed by the services. Raises ConfigError."""
     table = input_files.parse_toml(path, text)
     if not table and path != os.devnull:
         raise ConfigError(
             f"services_file: {path}: is empty or has only comments, as if writing it had failed; if it should have no "
             "services, write `service = []` into it"
         )
-    given = table.get("service", [])
-    if table.keys() - {"service"} or not isinstance(given, list) or not all(isinstance(one, dict) for one in given):
-        raise ConfigError(f"services_file: {path}: the file may contain only [[service]] tables")
-    found: dict[str, InstanceClaim] = {}
-    tables: dict[str, Mapping[str, Any]] = {}
-    places: dict[str, str] = {}
+    given, of_machine = table.get("service", []), table.get("check", [])
+    if table.keys() - {"service", "check"} or not (_is_list_of_tables(given) and _is_list_of_tables(of_machine)):
+        raise ConfigError(f"services_file: {path}: the file may contain only [[service]] and [[check]] tables")
+    found: dict[str, Definition] = {}
     problems = []
     for number, one in enumerate(given, 1):
         try:
-            definition = _parse_service(one, address)._replace(file=path, is_local=True)
-            place = _describe_instance(definition.instance)
-            if tables.setdefault(place, one) != one:
-                raise ValueError(f"{place} is in the file twice, with different definitions; remove one of them")
-            if definition.local_id and places.setdefault(definition.local_id, place) != place:
-                raise ValueError(f"{places[definition.local_id]} has the same id; give each service its own")
-            found[place] = definition
+            definition = _parse_service(one, address)
+            definition.stored.file = parsing.escape_controls(path)[-MAX_STORED_PATH_LENGTH:]
+            if (earlier := found.setdefault(definition.id, definition)) != definition:
+                place = describe_instance(earlier.stored.instance)
+                raise ValueError(
+                    f"{place} has the same id; give each service its own"
+                    if definition.stored.instance.id
+                    else f"{place} is in the file twice, with different definitions; remove one, or give each an id"
+                )
         except (LocalError, ValueError) as error:
             name = str(one.get("name", "without a name"))[:80]
             problems.append(f"services_file: {path}: service {number} ({name}): {error}")
+    machine = Definition("", StoredRegistration(), [])
+    try:
+        machine.checks.extend(_parse_checks(of_machine, "", address, 0))
+        names = Counter(one.check.id for each in (machine, *found.values()) for one in each.checks)
+        if repeated := [name for name, count in names.items() if count > 1]:
+            raise ValueError(f"several checks have the id {repeated[0]!r}; give each its own")
+    except (LocalError, ValueError) as error:
+        problems.append(f"services_file: {path}: check: {error}")
     if len(found) > MAX_INSTANCES:
         problems.append(
             f"services_file: {path}: has {len(found):,} services, but a node accepts at most {MAX_INSTANCES:,}; "
@@ -92,119 +98,22 @@ def _parse_services(path: str, text: str, address: str) -> list[InstanceClaim]:
         )
     if problems:
         raise ConfigError("\n".join(map(parsing.escape_controls, problems)))
-    return list(found.values())
+    return [machine, *found.values()]
 
 
-class ServicesFile:
-    """Keeps the services of a file registered. If the file becomes invalid, the previous services stay registered.
-
-    Args:
-        address: returns the current default address of services.
-        background: the node's task supervisor, which records rejected files.
-    """
-
-    def __init__(
-        self, path: str, address: Callable[[], Awaitable[str]], registry: Registry, background: TaskSupervisor
-    ) -> None:
-        self._path = path
-        self._address = address
-        self._registry = registry
-        self._registered: set[LocalInstance] = set()
-        self._content: str | None = None
-        self._applied: tuple[str, str] | None = None
-        self._reading: asyncio.Future[str] | None = None
-        self._refused = background.rejected_files
-        self._log = get_logger(node_id=background.node_id)
-
-    async def watch_file(self, ready: Callable[[], Awaitable[object]]) -> None:
-        """Wait for `ready`, which returns once the node accepts writes, and then poll the file until cancelled."""
-        await ready()
-        logged = ""
-        while True:
-            problem = ""
-            try:
-                await self._poll_file()
-            except (ConfigError, ProtocolError) as error:
-                problem = str(error)
-            if problem:
-                self._refused[self._path] = problem
-            else:
-                self._refused.pop(self._path, None)
-            if problem not in ("", logged):
-                self._log.error(
-                    "cannot load the services file; keeping the previous services and retrying", error=problem
-                )
-            logged = problem
-            await asyncio.sleep(FILE_POLL_INTERVAL)
-
-    async def _poll_file(self) -> None:
-        """Apply a changed file or address, and restore services that were deregistered while this node seemed down."""
-        before, self._content = self._content, await self._read_file()
-        present = self._content, await self._address()
-        is_new = present != self._applied
-        ended = [registration for registration in self._registered if registration.is_deregistered]
-        if self._registry.is_closed or not (is_new or ended) or (self._applied is not None and self._content != before):
-            return
-        gone = self._sync_registrations(_parse_services(self._path, *present))
-        self._applied = present
-        if is_new:
-            self._log.info("registered the services of a file", file=self._path, services=len(self._registered))
-        else:
-            back = ", ".join(sorted(_describe_instance(registration.instance) for registration in ended))
-            self._log.warning(
-                "re-registered services of the file; to deregister them, remove them from the file",
-                file=self._path,
-                services=back,
-            )
-        if gone:
-            self._log.warning("deregistered services that were removed from the file", file=self._path, services=gone)
-
-    async def _read_file(self) -> str:
-        """Read the file in a thread. While the disk hangs, later calls share that one thread."""
-        reading = self._reading = self._reading or run_in_daemon_thread(
-            "read the services file", partial(_read_text, self._path)
-        )
-        try:
-            async with asyncio.timeout(FILE_READ_TIMEOUT):
-                return await asyncio.shield(reading)
-        except TimeoutError:
-            raise ConfigError(
-                f"{self._path}: reading it takes more than {FILE_READ_TIMEOUT:g} s; check its disk"
-            ) from None
-        finally:
-            if reading.done():
-                self._reading = None
-
-    def _sync_registrations(self, definitions: list[InstanceClaim]) -> str:
-        """Make the registered services match `definitions`, and return a description of the removed ones."""
-        wanted, errors = set(), []
-        for one in definitions:
-            try:
-                registration = self._registry.register(one, self)
-            except LocalError as error:  # a service that needs upgraded members must not hold up the others
-                errors.append(error)
-            else:
-                wanted.add(registration)
-                self._registered.add(registration)
-        if errors:
-            raise errors[0]
-        obsolete = self._registered - wanted
-        removed = sorted(
-            _describe_instance(registration.instance) for registration in obsolete if not registration.is_deregistered
-        )
-        for registration in obsolete:
-            self._registry.release(registration, self)
-        self._registered = wanted
-        return ", ".join(removed)
+def _is_list_of_tables(given: object) -> bool:
+    return isinstance(given, list) and all(isinstance(one, dict) for one in given)
 
 
-def _describe_instance(instance: discovery_pb2.Instance) -> str:
+def describe_instance(instance: discovery_pb2.Instance) -> str:
     return f"{instance.service} at {addresses.join(instance.address, instance.port)}"
 
 
-def _parse_service(given: Mapping[str, Any], address: str) -> InstanceClaim:
+def _parse_service(given: Mapping[str, Any], address: str) -> Definition:
     _reject_unknown_keys(given, _KEYS)
-    port = _parse_number("port", given.get("port", 0), _PORT)
+    if "port" not in given:
+        raise ValueError("port is missing; give it, or write `port = 0` for a service without one")
+    port = _parse_number("port", given["port"], _PORT)
     tags = given.get("tags", [])
     tags = parsing.split_list(tags) if isinstance(tags, str) else tags
     if not isinstance(tags, list) or not all(isinstance(tag, str) for tag in tags):
@@ -224,40 +133,61 @@ def _parse_service(given: Mapping[str, Any], address: str) -> InstanceClaim:
         weight=labels.check_weight(_parse_number("weight", given.get("weight", DEFAULT_WEIGHT), _WEIGHT)),
     )
     labels.check_labels(instance)
-    check = given.get("check")
-    if check is None:
-        return InstanceClaim(instance, None, "")
-    asked = {"target": check} if isinstance(check, str) else check
-    if not isinstance(asked, Mapping):
-        raise ValueError('check must be a string such as "http:///health", or a table')
-    return InstanceClaim(instance, _parse_check(asked, instance), repr(asked))
+    stored = StoredRegistration(instance=instance, has_node_address="address" not in given, is_from_local_caller=True)
+    if "warning_weight" in given:
+        stored.warning_weight = _parse_number("warning_weight", given["warning_weight"], _WARNING_WEIGHT)
+    if not isinstance(checks := given.get("checks", []), list):
+        raise ValueError("checks must be a list; use check for a single one")
+    checks, name = [given["check"], *checks] if "check" in given else checks, instances.id_of(instance)
+    return Definition(name, stored, _parse_checks(checks, name, instance.address, instance.port))
 
 
-def _parse_check(given: Mapping[str, Any], instance: discovery_pb2.Instance) -> CheckPlan:
+def _parse_checks(given: list[object], registration_id: str, address: str, port: int) -> list[StoredCheck]:
+    """Parse the checks of a service, or without its ID those of the machine."""
+    if len(given) > (limit := MAX_CHECKS if registration_id else MAX_MACHINE_CHECKS):
+        raise ValueError(f"there are {len(given)} checks; at most {limit} are allowed")
+    found = list(map(_parse_check, given))
+    if not (registration_id or all(one.check.id for one in found)):
+        raise ValueError("a check of the machine needs an id")
+    for stored, named in zip(found, rows.name_checks(registration_id, [one.check for one in found]), strict=True):
+        stored.check.id = rows.check_unreserved(named.id)
+        check_plans.plan_check(stored.check, address, port, "", stored.command)
+    return found
+
+
+def _parse_check(given: object) -> StoredCheck:
     """Parse a check by the same rules as for clients, except that it may run a command."""
-    _reject_unknown_keys(given, {"target", "command", "heartbeat", *_CHECK_NUMBERS})
-    if "heartbeat" in given:
-        if len(given) > 1:
-            raise ValueError("a check with a heartbeat has no other settings")
-        return CheckPlan(None, heartbeat=_parse_number("heartbeat", given["heartbeat"], checks.HEARTBEAT_RULE))
-    command = given.get("command")
-    if (command is None) is ("target" not in given):
+    given = {"target": given} if isinstance(given, str) else given
+    if not isinstance(given, Mapping):
+        raise ValueError('check must be a string such as "http:///health", or a table')
+    _reject_unknown_keys(given, {"command", "headers", *_CHECK_TYPES, *_CHECK_DURATIONS, *_CHECK_THRESHOLDS})
+    if "heartbeat" in given and given.keys() - {"heartbeat", "id", "name", "notes"}:
+        raise ValueError("a check with a heartbeat has no other settings")
+    if len(given.keys() & {"target", "command", "heartbeat"}) != 1:
         raise ValueError("check must have either a target or a command, or a heartbeat")
-    given = {**given}
-    for name in given.keys() & {"failures", "successes"}:
-        if isinstance(given[name], float) and given[name].is_integer():
-            given[name] = int(given[name])
-        if given[name] in (0, "0"):  # selects the default, as in the API
-            del given[name]
-    numbers = {name: _parse_number(name, given[name], rule) for name, rule in _CHECK_NUMBERS.items() if name in given}
-    asked = discovery_pb2.Check(target=str(given.get("target", "tcp://")))
-    check_storable(asked)
-    check = checks.decode_check(asked, instance.address, instance.port, is_local=True)._replace(**numbers)
-    if command is None:
-        return check
-    if not isinstance(command, list) or not command or not all(isinstance(word, str) for word in command):
+    stored = StoredCheck(is_from_file=True, command=_parse_command(given["command"]) if "command" in given else ())
+    for name, value in given.items():
+        if name in _CHECK_DURATIONS:
+            getattr(stored.check, name).FromNanoseconds(round(1e9 * _parse_number(name, value, _CHECK_DURATIONS[name])))
+        elif name in _CHECK_THRESHOLDS:
+            is_whole = isinstance(value, float) and value.is_integer()
+            setattr(stored.check, name, _parse_number(name, int(value) if is_whole else value, _THRESHOLD))
+        elif name in _CHECK_TYPES:
+            if not isinstance(value, kind := _CHECK_TYPES[name]):
+                raise ValueError(f"the check's {name} must be {'a string' if kind is str else 'true or false'}")
+            setattr(stored.check, name, value)
+    if not isinstance(headers := given.get("headers", {}), dict) or not all(
+        isinstance(one, str) for one in headers.values()
+    ):
+        raise ValueError('headers must be a table of strings, such as {Authorization = "Bearer abc"}')
+    stored.check.headers.extend(discovery_pb2.CheckHeader(name=name, value=value) for name, value in headers.items())
+    return stored
+
+
+def _parse_command(given: object) -> list[str]:
+    if not isinstance(given, list) or not given or not all(isinstance(word, str) for word in given):
         raise ValueError('command must be a list of strings such as ["pg_isready", "-q"]')
-    return check._replace(probe=checks.command_probe(command))
+    return given
 
 
 def _parse_number(name: str, given: object, rule: Rule) -> Any:

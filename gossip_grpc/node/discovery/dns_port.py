@@ -10,10 +10,11 @@ import dns.rcode
 from gossip_grpc.common.platforms.sockets import Datagram, read_datagrams, receive_datagram, send_reply
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import NotNowError
+from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.dns_messages import empty_response
 from gossip_grpc.node.discovery.dns_zone import DnsZone
 from gossip_grpc.node.peers.routes import external_addresses, look_up_or_empty
-from gossip_grpc.process.config import addresses
+from gossip_grpc.process.config import Config, addresses
 from gossip_grpc.process.runtime.sockets import listening_socket
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
 
@@ -66,9 +67,9 @@ class DnsPort:
         self._tcp_turn = asyncio.Lock()
         self._serving: dict[asyncio.Task[None], None] = {}
 
-    async def start(self, engine: Engine, zone: str, domain: str) -> None:
-        """Start serving `domain` from the engine's data. `zone` is the node's availability zone."""
-        self._zone = DnsZone(engine, zone, domain)
+    async def start(self, engine: Engine, catalog: Catalog, config: Config) -> None:
+        """Start serving the node's domains."""
+        self._zone = DnsZone(engine, catalog, config.zone, config.dns_domain, config.datacenter_name)
         self._udp.setblocking(False)
         self._background.run("answering DNS", self._answer_datagrams)
         self._background.run("looking up members", self._look_up_members)

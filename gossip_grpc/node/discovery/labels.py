@@ -2,35 +2,26 @@
 
 from collections.abc import Iterable, Mapping
 
-from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT, is_plain_tag
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT
 from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
-from gossip_grpc.node.discovery.host_names import is_host_name
 
-MAX_TAGS, MAX_TAG_BYTES = 64, 8_192
-"""The tags of an instance, and their total size."""
+MAX_TAG_BYTES = 8_192
+"""The total size of an instance's tags."""
 
 MAX_METADATA_ENTRIES, MAX_METADATA_BYTES = 64, 4_096
 
 MAX_ID_LENGTH = 256
-
-CHECK_ID = "consul-check-id"
-"""The metadata with a client's own name for an instance's check. A node indexes it, because heartbeats use it."""
-
-_MAX_PLAIN_TAGS = 32
-"""Release 0.12.0 hides an instance with more tags."""
 
 
 def check_tags(tags: Iterable[str], field: str = "tags") -> list[str]:
     """Validate and deduplicate tags.
 
     Raises:
-        LocalError: there are too many tags, or one is invalid.
+        LocalError: the tags are too large, or one is invalid.
     """
     found = list(dict.fromkeys(tags))
-    if len(found) > MAX_TAGS:
-        raise LocalError(f"{field} has {len(found)} tags; at most {MAX_TAGS} are allowed", field=field)
     for index, tag in enumerate(found):
         if not tag or has_controls(tag):
             path = f"{field}[{index}]"
@@ -46,7 +37,7 @@ def check_labels(instance: Instance, path: str = "") -> None:
             f"{path}id is {instance.id[:80]!r}; expected up to {MAX_ID_LENGTH} printable characters", field=f"{path}id"
         )
     check_weight(instance.weight or DEFAULT_WEIGHT, f"{path}weight")
-    _check_metadata(instance.metadata, f"{path}metadata")
+    check_metadata(instance.metadata, f"{path}metadata")
 
 
 def check_weight(weight: int, field: str = "weight") -> int:
@@ -58,7 +49,15 @@ def check_weight(weight: int, field: str = "weight") -> int:
     return 0 if weight == DEFAULT_WEIGHT else weight
 
 
-def _check_metadata(metadata: Mapping[str, str], field: str) -> None:
+def check_warning_weight(weight: int, field: str) -> int:
+    """Return the weight for a warning, or raise LocalError if it is out of range."""
+    if weight > MAX_WEIGHT:
+        raise LocalError(f"{field} is {weight}; expected up to {MAX_WEIGHT}", field=field)
+    return weight
+
+
+def check_metadata(metadata: Mapping[str, str], field: str) -> None:
+    """Raise LocalError unless some pairs of text are printable, and within the limits of metadata."""
     if len(metadata) > MAX_METADATA_ENTRIES:
         raise LocalError(
             f"{field} has {len(metadata)} entries; at most {MAX_METADATA_ENTRIES} are allowed", field=field
@@ -86,17 +85,3 @@ def with_tags_of(instance: Instance, others: Iterable[Instance]) -> Instance:
     united.CopyFrom(instance)
     united.tags[:] = tags
     return united
-
-
-def name_new_feature(instance: Instance) -> str:
-    """Return what release 0.12.0 would hide or ignore about an instance; empty if there is nothing."""
-    features = {
-        "a host name as the address": is_host_name(instance.address),
-        "a permanent registration": instance.is_permanent,
-        "an ID, metadata or a weight": bool(
-            instance.id or instance.metadata or instance.weight not in (0, DEFAULT_WEIGHT)
-        ),
-        "a long tag, or one with characters other than A-Za-z0-9._:/@+=-": not all(map(is_plain_tag, instance.tags)),
-        f"an instance with over {_MAX_PLAIN_TAGS} tags": len(instance.tags) > _MAX_PLAIN_TAGS,
-    }
-    return next((name for name, is_used in features.items() if is_used), "")

@@ -1,6 +1,7 @@
 """One service instance at one node: the claims of its holders, and its health. It knows no store and no time."""
 
 import math
+from copy import copy
 from dataclasses import dataclass
 from enum import Enum, auto
 from typing import NamedTuple, cast
@@ -8,22 +9,16 @@ from typing import NamedTuple, cast
 from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import instances, merge
+from gossip_grpc.node.discovery.check_plans import CheckPlan
 from gossip_grpc.node.discovery.labels import with_tags_of
-lazy from gossip_grpc.node.discovery.checks import CheckPlan
-
-# The annotation of a field is evaluated, which would resolve a lazy import. An alias is not.
-type _Plan = CheckPlan
 
 TTL_CLAIM, RECONNECT_CLAIM = "time to live", "reconnect"
-"""Holders that are not calls: an instance's TTL, which is infinite for a permanent registration, and the grace
-period in which its client reconnects."""
+"""Holders that are not calls: an instance's TTL, and the grace period in which its client reconnects."""
 
 TIMED_CLAIMS = TTL_CLAIM, RECONNECT_CLAIM
 
 MAX_MORE_HOLDS = 8
 """The holds of locks in a record, besides the newest one."""
-
-MAX_STORED_PATH_LENGTH = 200
 
 
 class InstanceClaim(NamedTuple):
@@ -37,24 +32,17 @@ class InstanceClaim(NamedTuple):
         holder_ids: the holders for which the claim stands in the instance's record.
         is_in_process: whether the holder is part of the node's process.
         is_unique: whether no later registration has the same holder, so that a deregistration is final for it.
-        file: the path of the node's services file, if that is the holder.
         is_local: whether the holder is on the node's machine, so that its host name may resolve to a loopback address.
     """
 
     instance: discovery_pb2.Instance
-    check: _Plan | None
+    check: CheckPlan | None
     check_spec: object
     caller: str = ""
     holder_ids: frozenset[int] = frozenset([merge.UNNAMED_HOLDER])
     is_in_process: bool = True
     is_unique: bool = False
-    file: str = ""
     is_local: bool = False
-
-    @property
-    def local_id(self) -> str:
-        """The ID that no other instance at the node may have. A client that fails over must not depend on that."""
-        return self.instance.id if self.instance.is_permanent or self.file else ""
 
     @property
     def is_draining(self) -> bool:
@@ -96,7 +84,7 @@ AWAITING_HOLDER = Health(cause=UNCONFIRMED, cause_code=instances.UNVERIFIED)
 class ActiveCheck:
     """A health check that should be running. It is replaced whenever the check must start over."""
 
-    plan: _Plan
+    plan: CheckPlan
     spec: object
 
 
@@ -109,8 +97,7 @@ class LocalInstance:
         first_caller: the non-draining client that has held the instance longest with a call; empty if there is none.
         is_local: whether its address belonged to this machine when it was registered.
         ip: the IP address of its host name; empty if it has no name, or none is known yet.
-        local_id: the ID under which the node has indexed it; empty if there is none.
-        check_id: likewise, the name of its check.
+        counted_bytes: the memory that the store's usage has for it.
         is_checked: whether it has a check, or had one before the node restarted.
         called_at: the clock of each holder's last call.
         stamps: the stamp of each holder in the record. A call that changes nothing, such as a renewal, keeps it.
@@ -128,7 +115,7 @@ class LocalInstance:
         self.first_caller = ""
         self.is_local = is_local
         self.ip = ""
-        self.local_id = self.check_id = ""
+        self.counted_bytes = 0
         self.is_checked = False
         self.called_at: dict[int, int] = {}
         self.stamps: dict[int, int] = {}
@@ -172,8 +159,6 @@ class LocalInstance:
         stored.stored_is_unattended = self.phase is Phase.RESTORED
         stored.stored_is_in_process = all(claim.is_in_process for claim in claims)
         stored.stored_is_in_container = are_clients_local and not (self.is_local or stored.stored_is_in_process)
-        stored.stored_file = max(claim.file for claim in claims)[-MAX_STORED_PATH_LENGTH:]
-        stored.is_permanent = any(claim.instance.is_permanent for claim in serving or claims)
         if (timed := self.claims.get(TTL_CLAIM)) and timed.check_spec:  # no client resends this check after a restart
             stored.stored_check.CopyFrom(cast("discovery_pb2.Check", timed.check_spec))
         return instances.encode_instance(stored)
@@ -192,6 +177,9 @@ class LocalInstance:
         self.instance = with_tags_of(
             ranked[-1].instance, (one.instance for one in ranked if one.rank == ranked[-1].rank)
         )
+        if not self.instance.id and (stated := max(one.instance.id for one in ranked)):
+            self.instance = copy(self.instance)
+            self.instance.id = stated
         checked = next((claim for claim in reversed(ranked) if claim.check is not None), ranked[-1])
         if checked.check is None:
             self.check, self.health = None, HEALTHY

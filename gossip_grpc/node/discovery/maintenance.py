@@ -1,8 +1,8 @@
 """Maintenance mode: an operator's order to keep an instance, or the instances of a node's machine, out of the lookups.
 
 An order is a record of its own, which is bound to no node and to no registration. Each node applies the orders when it
-reads instances, so they hold whatever happens to those. Only one with `ends_with_instance` is deleted without a call
-(`stale_orders.py`).
+reads instances, so they hold whatever happens to those. A maintenance that ends with its registration is no order, but
+a check (`table.py`).
 
 A node's order names the addresses of its machine, and so does not depend on where an instance is registered:
 
@@ -16,14 +16,14 @@ So a virtual IP address leaves the maintenance when another machine takes it ove
 
 from collections.abc import Iterator
 from contextlib import suppress
-from typing import NamedTuple, cast
+from typing import NamedTuple
 
 from google.protobuf.message import DecodeError
 
 from gossip_grpc.common.parsing import has_controls
-from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX
 from gossip_grpc.core.crdt.leases import lease_of
-from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.engine import Engine
+from gossip_grpc.core.model.limits import RESERVED_PREFIX
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
@@ -32,8 +32,12 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     Maintenance,
     StoredMaintenance,
 )
+from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.entries import Entry
 from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.networks import host_of, is_at_place
+
+PREFIX = f"{RESERVED_PREFIX}maintenance/"
 
 MAX_ORDERS = 2_000
 """Instances and nodes in maintenance."""
@@ -52,46 +56,44 @@ class Order(NamedTuple):
 
 
 class Orders:
-    """All orders that a node knows. Only those that have changed are decoded again.
+    """All orders that a node knows.
 
     Attributes:
         by_key: in no particular order.
     """
 
-    def __init__(self, store: Store) -> None:
+    def __init__(self, engine: Engine) -> None:
         self.by_key: dict[str, Order] = {}
-        self._store = store
+        self._engine = engine
+        self._store = engine.store
         self._by_subject: dict[str, set[str]] = {}  # their keys, by the name of an instance or by an address
         self._node_count = 0
-        self._changed = set(store.registers.keys.after(MAINTENANCE_PREFIX))
 
-    def __call__(self, key: str) -> None:
-        """Note that the record of an order is changing."""
-        self._changed.add(key)
-        if len(self._changed) > 2 * MAX_ORDERS:  # nobody reads the orders
-            self._store.leases.on_order_change = None
+    def on_change(self, key: str) -> str:
+        """Decode an order again, and return the endpoint that it concerns; empty if it may concern any."""
+        if (old := self.by_key.pop(key, None)) is not None:
+            self._node_count -= bool(old.stored.maintenance.node_id)
+            for subject in _list_subjects(old.stored):
+                self._by_subject[subject].remove(key)
+                if not self._by_subject[subject]:
+                    del self._by_subject[subject]
+        if (stored := _decode_order(self._store, key)) is not None:
+            self.by_key[key] = Order(key, stored)
+            self._node_count += bool(stored.maintenance.node_id)
+            for subject in _list_subjects(stored):
+                self._by_subject.setdefault(subject, set()).add(key)
+        kind, _, name = key.removeprefix(PREFIX).partition("/")
+        return instances.PREFIX + name.rpartition("/")[0] if kind == "instance" else ""
 
-    def refresh(self) -> None:
-        """Decode the orders that have changed."""
-        while self._changed:
-            if (old := self.by_key.pop(key := self._changed.pop(), None)) is not None:
-                self._node_count -= bool(old.stored.maintenance.node_id)
-                for subject in _list_subjects(old.stored):
-                    self._by_subject[subject].remove(key)
-                    if not self._by_subject[subject]:
-                        del self._by_subject[subject]
-            if (stored := _decode_order(self._store, key)) is not None:
-                self.by_key[key] = Order(key, stored)
-                self._node_count += bool(stored.maintenance.node_id)
-                for subject in _list_subjects(stored):
-                    self._by_subject.setdefault(subject, set()).add(key)
-
-    def find(self, instance: Instance, record: Record | None) -> list[Order]:
-        """Return the orders that apply to an instance at its node, its own first. `record` is that node's record."""
+    def find(self, instance: Instance, entry: Entry | None) -> list[Order]:
+        """Return the orders that apply to a registration, its own first. Without its entry, return only those."""
+        if entry is not None and instance.is_external:
+            instance = Instance(service=instance.service, address=instance.address, port=instance.port)
+            instance.node_id = entry.node_id  # its address is in the network of the node that has written it
         found = list(self._find_at_place(instance, _name_of(instance), instance.address))
-        if not self._node_count or record is None:
+        if not self._node_count or entry is None:
             return found
-        is_on_machine = is_on_nodes_machine(record)
+        is_on_machine = entry.is_on_machine
         if is_on_machine and (own := self.by_key.get(key_of(Maintenance(node_id=instance.node_id), ""))) is not None:
             found.append(own)
         for address in filter(None, (instance.address, instance.ip)):
@@ -104,47 +106,27 @@ class Orders:
 
     def _find_at_place(self, instance: Instance, subject: str, address: str) -> Iterator[Order]:
         for key in sorted(self._by_subject.get(subject, ())):
-            if is_at_place(self._store, address, self.by_key[key].stored, instance.node_id):
+            if is_at_place(self._engine, address, self.by_key[key].stored, instance.node_id):
                 yield self.by_key[key]
 
-    def apply(self, instance: Instance, record: Record) -> Instance:
+    def apply(self, instance: Instance, entry: Entry) -> Instance:
         """Return an instance as it is listed."""
-        if not self.by_key or not (found := self.find(instance, record)):
+        if not self.by_key or not (found := self.find(instance, entry)):
             return instance
         marked, maintenance = Instance(), found[0].stored.maintenance
         marked.CopyFrom(instance)
         marked.ClearField("cause_code")
+        marked.ClearField("has_warning")
         marked.health, marked.cause = INSTANCE_HEALTH_MAINTENANCE, maintenance.reason
         marked.maintenance.CopyFrom(maintenance)
         return marked
 
 
-def read_orders(store: Store) -> Orders:
-    """Return the current orders."""
-    if store.leases.on_order_change is None:
-        store.leases.on_order_change = Orders(store)
-    orders = cast("Orders", store.leases.on_order_change)
-    orders.refresh()
-    return orders
-
-
-def is_on_nodes_machine(record: Record) -> bool:
-    """Whether the valid record of an instance says that it runs on the machine of the record's node."""
-    stored = Instance.FromString(cast("bytes", lease_of(record).value))
-    return stored.stored_is_local or stored.stored_is_in_container
-
-
 def key_of(maintenance: Maintenance, node_id: str) -> str:
     """Return the key of an order whose address is in the network of a node."""
     if maintenance.node_id:
-        return f"{MAINTENANCE_PREFIX}node/{maintenance.node_id}"
-    return f"{MAINTENANCE_PREFIX}instance/{_name_of(maintenance)}/{node_id}"
-
-
-def list_affected_keys(store: Store, key: str, prefix: str) -> list[str]:
-    """Return the keys of the visible instances that the order with this key may concern. `prefix` begins them all."""
-    kind, _, name = key.removeprefix(MAINTENANCE_PREFIX).partition("/")
-    return list(store.registers.keys.after(prefix if kind == "node" else f"{prefix}{name.rpartition('/')[0]}/"))
+        return f"{PREFIX}node/{maintenance.node_id}"
+    return f"{PREFIX}instance/{_name_of(maintenance)}/{node_id}"
 
 
 def check_reason(reason: str) -> str:
@@ -163,7 +145,7 @@ def _list_subjects(stored: StoredMaintenance) -> set[str]:
 
 
 def _name_of(instance: Instance | Maintenance) -> str:
-    return f"{instance.service}/{instance.address}/{instance.port}"
+    return f"{instance.service.lower()}/{instance.address}/{instance.port}"
 
 
 def _decode_order(store: Store, key: str) -> StoredMaintenance | None:

@@ -4,37 +4,41 @@ It need not: a private address may be used at two branches behind NAT, and a loo
 """
 
 from gossip_grpc.core.crdt.members import member_of
+from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import StoredMaintenance
 from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.process.config.addresses import Address
 
 
-def is_same_machine(store: Store, address: str, first: str, second: str) -> bool:
+def is_same_machine(engine: Engine, address: str, first: str, second: str) -> bool:
     """Whether an address means the same at two nodes. A node that is no member counts as a neighbour of all others."""
     if first == second:
         return True
+    store, topology = engine.store, engine.view.membership.topology
     is_loopback, is_global = scope_of(address)
     if is_loopback:
         return len({host_of(store, name) for name in (first, second) if name in store.members()}) <= 1
-    return is_global or (store.leases.shares_network(first) and store.leases.shares_network(second))
+    return is_global or (topology.shares_network(first) and topology.shares_network(second))
 
 
-def is_within_reach(store: Store, address: str, node_id: str) -> bool:
+def is_within_reach(engine: Engine, address: str, node_id: str) -> bool:
     """Whether clients at this node's site may reach an address of another node's site.
 
     A private address needs a shared network, or a route into the other one: this site dials that one, whose node has a
     private address too. So a branch reaches its head office through a VPN, and neither reaches another branch.
     """
-    if store.leases.shares_network(node_id) or any(scope_of(address)):
+    topology = engine.view.membership.topology
+    if topology.shares_network(node_id) or any(scope_of(address)):
         return True
-    return store.leases.may_have_path(node_id) and not scope_of(host_of(store, node_id).strip("[]")).is_global
+    return topology.may_have_path(node_id) and not scope_of(host_of(engine.store, node_id).strip("[]")).is_global
 
 
-def is_at_place(store: Store, address: str, place: StoredMaintenance, node_id: str) -> bool:
+def is_at_place(engine: Engine, address: str, place: StoredMaintenance, node_id: str) -> bool:
     """Whether an address means the same at a node as where it was stored, even if the node there is long forgotten."""
+    store = engine.store
     is_member = place.node_id in store.members()
-    if is_member and is_same_machine(store, address, place.node_id, node_id):
+    if is_member and is_same_machine(engine, address, place.node_id, node_id):
         return True
     is_loopback, is_global = scope_of(address)
     if is_loopback:

@@ -1,12 +1,12 @@
-"""The rules for the service instances that are registered at one node, as a state machine without IO.
+"""The rules for a node's registrations that have a connection or a TTL, as a state machine without IO.
 
-Every input takes `now`, and `tick` is due at `deadline()`. `registry.py` drives it in a node, and the simulator in
-virtual time. tests/node/discovery/test_registrations.py has a table of cases.
+Every input takes `now`, and `tick` is due at `deadline()`. tests/node/discovery/test_registrations.py has a table of
+cases.
 
-An instance stays registered while it has a *claim*. A call or the services file holds one until it releases it. The
-*timed* claims expire: `TTL_CLAIM` stands for all renewals, and `RECONNECT_CLAIM` for a call that is expected back. A
-permanent registration is a `TTL_CLAIM` with an infinite TTL, which each heartbeat renews. The node writes the
-instance's record only if that would change, so renewals, heartbeats and health checks are usually local.
+An instance stays registered while it has a *claim*. A call holds one until it releases it. The *timed* claims expire:
+`TTL_CLAIM` stands for all renewals, and `RECONNECT_CLAIM` for a call that is expected back. Claims share an instance if
+their IDs are equal or absent. The node writes the instance's record only if that would change, so renewals and health
+checks are usually local.
 
 Between nodes, three rules apply:
 
@@ -24,27 +24,24 @@ Between nodes, three rules apply:
 """
 
 import math
-from collections.abc import Callable, Iterable
+from collections.abc import Callable
 from contextlib import suppress
+from copy import copy
 from functools import partial
-from typing import Protocol, cast
+from typing import cast
 
 from gossip_grpc.common.instance_lists import REREGISTRATION_PERIOD
-from gossip_grpc.core.crdt.failover_grace import MAINTENANCE_PREFIX, key_at_node, key_of_fence
-from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.model.lamport import TICKS_PER_SECOND
-from gossip_grpc.core.model.limits import MAX_TTL
-from gossip_grpc.core.model.records import Kind, Record
+from gossip_grpc.core.model.records import Kind, Record, value_of
 from gossip_grpc.core.node.lifecycle import FormerRun
-from gossip_grpc.core.replica.new_features import require_upgraded_members
-from gossip_grpc.core.replica.store import Store
+from gossip_grpc.core.replica.feature_level import require_current_level
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import fences, instances, labels, maintenance, merge, stale_orders
-from gossip_grpc.node.discovery.check_urls import without_credentials
+from gossip_grpc.node.discovery import check_plans, instances, labels, listing, merge, old_records
+from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.deadlines import Deadlines
 from gossip_grpc.node.discovery.downtime import bound_downtime
+from gossip_grpc.node.discovery.entries import ClaimedEntry
 from gossip_grpc.node.discovery.host_names import is_host_name, scope_of
 from gossip_grpc.node.discovery.local_instance import (
     AWAITING_CHECK,
@@ -58,11 +55,9 @@ from gossip_grpc.node.discovery.local_instance import (
     LocalInstance,
     Phase,
 )
+from gossip_grpc.node.discovery.presence import first_incarnation_of
+from gossip_grpc.node.discovery.writing import WRITE_RETRY_INTERVAL, RecordWriter, RegistryDriver
 from gossip_grpc.process.config import addresses
-lazy from gossip_grpc.node.discovery.checks import CheckPlan
-
-MAX_INSTANCES = 10_000
-"""Instances that may be registered at one node."""
 
 RECONNECT_GRACE_PERIOD = REREGISTRATION_PERIOD
 """Seconds that clients have to register again after their node restarts from its disk, or sends them away."""
@@ -74,80 +69,48 @@ its move, and that node then stamps the claim again."""
 DEREGISTERED, DEREGISTERED_TTL = "deregistered", 600_000
 """The value that deregisters a holder everywhere, and its TTL in milliseconds."""
 
-UNSAVED_TICKS = 2**20
-"""Clock ticks (about a second of a hybrid clock) that a node with instances skips if it cannot sync after a crash.
-
-Peers may hold versions of the instances that a failing disk never stored, and the next writes must win over those.
-"""
-
-WRITE_RETRY_INTERVAL = 1.0
-"""Seconds before a failed write is retried."""
+_INSTANCE_BYTES = 4_500
+"""The memory of an instance with its tasks, besides its definition."""
 
 _WRITE_RETRY = "write retry"
 """Names the deadline of a retry, as a timed claim names that of its expiry."""
 
-_HEARTBEAT, _GIVE_UP = "heartbeat", "give up"
-"""Name the deadlines of the next heartbeat, and of an unhealthy registration with `deregister_after`."""
-
-_DEFINING_FIELDS = "is_permanent", "tags", "metadata", "weight", "zone", "hold", "stored_check"
-
-
-class RegistryDriver(Protocol):
-    """What the state machine needs from the program that runs it."""
-
-    def apply_write[T](self, work: Callable[[float], T]) -> T:
-        """Call `work` with the time, to write to the engine."""
-
-    def has_address(self, address: str) -> bool:
-        """Whether an IP address belongs to the node's machine."""
-
-    def plan_check(self, stored: discovery_pb2.Check, instance: discovery_pb2.Instance) -> CheckPlan | None:
-        """Return the plan of a stored health check, or None if the node cannot run it."""
-
-    def request_tick(self) -> None:
-        """Note that `deadline()` has changed because of an input of the engine. Must not call the state machine."""
-
-    def report_failure(self, error: Exception, key: str) -> None:
-        """Report an unexpected error in the handling of one instance."""
-
 
 class Registrations:
-    """All instances that are registered at one node.
+    """The instances that have a connection or a TTL at one node.
 
     Args:
         failover_grace: seconds for which an instance on another machine outlives its node.
 
     Attributes:
         instances: by their keys. Read-only.
-        by_local_id: those that have a `local_id`. Read-only.
-        by_check_id: those of them that have a `check_id`. Read-only.
         is_closed: whether the node is shutting down.
-        replaceable: the keys of the instances that end if another permanent one takes their ID, and do not reject it.
+        on_key_freed: called with the key of each deleted record, which the table may need (`old_records.py`).
     """
 
-    def __init__(self, engine: Engine, driver: RegistryDriver, failover_grace: float = 0.0) -> None:
+    def __init__(
+        self, engine: Engine, catalog: Catalog, writer: RecordWriter, driver: RegistryDriver, failover_grace: float
+    ) -> None:
         self.instances: dict[str, LocalInstance] = {}
-        self.by_local_id: dict[str, LocalInstance] = {}
-        self.by_check_id: dict[str, LocalInstance] = {}
         self.is_closed = False
-        self.replaceable: list[str] = []
+        self.on_key_freed: Callable[[str], None] = lambda _: None
         self._are_clients_local = not failover_grace
         self._engine = engine
-        self._store = store = engine.store
+        self._store = engine.store
+        self._catalog = catalog
+        self._writer = writer
         self._driver = driver
+        self._by_endpoint: dict[str, dict[str, LocalInstance]] = {}
         self._deadlines = Deadlines()
         self._changed_elsewhere: dict[LocalInstance, None] = {}
         self._changed: dict[LocalInstance, None] = {}
-        self._may_reuse_clocks = False  # from a crash until the first write of an instance
-        # The core replicates and hides the records of instances, but cannot decode them.
-        store.leases.grace.minimum_of = lambda record: failover_grace if instances.can_fail_over(store, record) else 0.0
-        store.leases.set_fence_rule(partial(instances.has_only_fenced_claims, store), store.now)
-        store.leases.is_from_earlier_run = partial(instances.is_from_earlier_run, store)
-        store.leases.on_instance_change = self._on_record_change
-        membership = engine.view.membership
-        store.leases.shares_network = membership.topology.shares_network
-        store.leases.may_have_path = membership.topology.may_have_path
-        store.leases.site_of = lambda node_id: "" if membership.sites is None else membership.sites.site_of(node_id)
+        catalog.listeners.append(self._on_record_change)
+
+    def list_instances(self, instance: discovery_pb2.Instance) -> list[LocalInstance]:
+        """Return the instances of an endpoint whose IDs are equal to this one's or absent, an equal one first."""
+        found = self._by_endpoint.get(instances.endpoint_of(instance), {}).values()
+        workers = (one for one in found if instances.are_workers(one.instance, instance))
+        return sorted(workers, key=lambda one: one.instance.id != instance.id)
 
     # Outputs and time
 
@@ -169,11 +132,8 @@ class Registrations:
             key, holder = due
             if holder == _WRITE_RETRY:
                 self._write_with_retry(key, now)
-            elif holder == _HEARTBEAT:
-                self._run_guarded(key, partial(self._miss_heartbeat, self.instances[key], now))
             else:
-                ended = TTL_CLAIM if holder == _GIVE_UP else holder
-                self._run_guarded(key, partial(self.release, self.instances[key], ended, now))
+                self._run_guarded(key, partial(self.release, self.instances[key], holder, now))
 
     def _run_guarded(self, key: str, work: Callable[[], None]) -> None:
         try:
@@ -191,12 +151,11 @@ class Registrations:
         """
         if self.is_closed:
             raise NotReadyError("the node is stopping; register at another one", reason=Reason.STOPPING)
-        store = self._store
-        key = instances.key_of(claim.instance, store.origin.node_id)
-        replaced = self._find_replaced(key, claim)
-        self._check_claim(key, claim, holder, replaced)
-        held = self.instances.get(key) or self._add_instance(key, claim.instance, now)
-        held.phase, held.restored_since, stamp = Phase.HELD, 0.0, self._read_clock(now)
+        held = next(iter(self.list_instances(claim.instance)), None)
+        self._check_claim(held, claim, holder)
+        held = held or self._add_instance(claim.instance)
+        held.phase, held.restored_since, stamp = Phase.HELD, 0.0, self._writer.read_clock(now)
+        key = held.key
         before = held.claims.copy(), held.called_at.copy(), held.stamps.copy()
         held.called_at |= dict.fromkeys(claim.holder_ids, stamp)
         held.stamps = held.called_at | held.stamps
@@ -211,124 +170,52 @@ class Registrations:
         if not self._is_repetition(held, claim):
             held.stamps |= dict.fromkeys(claim.holder_ids, stamp)
         try:
-            self._write_instance(key, is_urgent=bool(before[0]), needs_room=True)
+            self._write_instance(key, is_new=not before[0], needs_room=True)
         except Exception:
             held.claims, held.called_at, held.stamps = before
-            self._revert_claim(held, replaced)
+            self._revert_claim(held)
             raise
-        if replaced is not None:
-            self.deregister(replaced.key, store.origin.node_id, now)
         if RECONNECT_CLAIM not in held.claims:
             self._deadlines.cancel((key, RECONNECT_CLAIM))
         if holder == TTL_CLAIM:
             self._deadlines.set((key, TTL_CLAIM), now + ttl)
-            self._deadlines.cancel((key, _GIVE_UP))  # a restarted process gets the whole time to become healthy
         if not claim.is_draining:
             held.served_at = stamp
         self._fence_replaced(held)
-        self._time_health(held, now)
         return held
 
-    def _revert_claim(self, held: LocalInstance, replaced: LocalInstance | None) -> None:
+    def _revert_claim(self, held: LocalInstance) -> None:
         if held.claims:
             self._merge_claims(held)
         else:
             self._end_instance(held)
-        if replaced is not None:
-            self._index_id(replaced)
 
-    def _find_replaced(self, key: str, claim: InstanceClaim) -> LocalInstance | None:
-        owner = self.by_local_id.get(claim.local_id)
-        if owner is None or owner.key == key or owner.key not in self.replaceable:
-            return None
-        return None if any(one.file for one in (claim, *owner.claims.values())) else owner
-
-    def _check_claim(self, key: str, claim: InstanceClaim, holder: object, replaced: LocalInstance | None) -> None:
-        """Raise LocalError unless a claim fits the node's other claims, and all members can list it."""
-        held = self.instances.get(key)
+    def _check_claim(self, held: LocalInstance | None, claim: InstanceClaim, holder: object) -> None:
+        """Raise LocalError unless a claim fits the instance's other claims, and all members can list it."""
         claims = {} if held is None else held.claims
         others = (one.instance for name, one in claims.items() if name not in (holder, RECONNECT_CLAIM))
         if (united := labels.with_tags_of(claim.instance, others)) is not claim.instance:
             labels.check_tags(united.tags, "the union of the tags of the instance's registrations")
-        if claim.local_id:
-            owner = self.by_local_id.get(claim.local_id, held)
-            if owner is not None and owner not in (held, replaced) and not (claim.file and holder in owner.claims):
-                raise LocalError(
-                    f"another instance at this node has the ID {claim.local_id!r}; deregister it, or use another ID",
-                    field="registration.id",
-                )
-            if held is not None and held.local_id not in ("", claim.local_id) and not claim.file:
-                raise LocalError(
-                    f"this service, address and port already have the ID {held.local_id!r}; deregister that instance "
-                    "first, or use its ID",
-                    field="registration.id",
-                )
-        if self._store.marks.outdated and (feature := labels.name_new_feature(united)):
-            # The rollback of one node must not keep the instances that are in use from renewing or failing over.
-            stored = (instances.stored_instance(one.record) for one in self._find_stored_records(key))
-            if feature not in map(labels.name_new_feature, stored):
-                require_upgraded_members(self._store, feature)
-
-    def on_heartbeat(self, instance: discovery_pb2.Instance, problem: str, now: float) -> LocalInstance | None:
-        """Apply an instance's own report of its health, and return the instance; None if it is not registered.
-
-        Raises:
-            ProtocolError: the instance has no heartbeat check for this node, or the node cannot take it over.
-        """
-        key = instances.key_of(instance, self._store.origin.node_id)
-        records = self._find_stored_records(key)
-        if (claim := self._find_heartbeat_claim(key, records)) is not None:
-            gives_up_at = self._deadlines.time_of((key, _GIVE_UP))
-            self.register(claim, TTL_CLAIM, now, math.inf)
-            if gives_up_at < self._deadlines.time_of((key, _GIVE_UP)) < math.inf:  # it is no new registration
-                self._deadlines.set((key, _GIVE_UP), gives_up_at)
-        held = self.instances.get(key)
-        if held is not None and held.check is not None and held.check.plan.heartbeat:
-            self._deadlines.cancel((key, _HEARTBEAT))
-            self.on_health(held, Health(not problem, problem), now)
-            return held
-        if held is not None and held.phase is Phase.RESTORED:
-            raise NotReadyError("the node has just restarted, and the instance is not registered again yet; retry")
-        if held is None and not any(one.is_attended for one in records):
-            return None
-        raise LocalError(
-            "the instance has no heartbeat check at this node; register it permanently with one, or call the node "
-            "whose services file has it"
-        )
-
-    def _find_heartbeat_claim(self, key: str, records: list[merge.NodeRecord]) -> InstanceClaim | None:
-        """Return the latest renewal of an instance at any node, if that is permanent and has a heartbeat check."""
-        renewed = [one for one in records if merge.TTL_HOLDER in one.stamps]
-        latest = max(renewed, key=lambda one: one.stamps[merge.TTL_HOLDER], default=None)
-        claim = self.instances[key].claims.get(TTL_CLAIM) if key in self.instances else None
-        if latest is not None and latest.record.slot != key:
-            stored = instances.stored_instance(latest.record)
-            if not (stored.is_permanent and stored.stored_check.HasField("heartbeat")):
-                return None
-            definition = _read_definition(self._store, latest.record)
-            check = self._driver.plan_check(stored.stored_check, definition)
-            holders = frozenset([merge.TTL_HOLDER])
-            claim = InstanceClaim(definition, check, stored.stored_check, "", holders, is_in_process=False)
-        return claim if claim is not None and claim.check is not None and claim.check.heartbeat else None
-
-    def _read_clock(self, now: float) -> int:
-        """Return the clock that the node's next write would have."""
-        clock = self._store.clock
-        unix_time = now + self._store.wall_offset + clock.wall_correction
-        return max(clock.time + 1, int(unix_time * TICKS_PER_SECOND) if clock.uses_wall_time else 0)
+        endpoint, feature = instances.endpoint_of(united), old_records.name_new_feature(united)
+        if not feature and held is None and endpoint in self._by_endpoint:
+            feature = "a second ID at one port of a node"
+        # The rollback of one node must not keep the instances that are in use from renewing or failing over.
+        known = (one.instance for one in self._list_claimed(united) if one.instance.id == united.id)
+        if feature and not any(len(one.tags) >= len(united.tags) for one in known):
+            require_current_level(self._store, feature)
 
     def _is_repetition(self, held: LocalInstance, claim: InstanceClaim) -> bool:
         """Whether a call only repeats its holder's last one at any node, and so needs neither a stamp nor a write."""
         own = self._store.registers.get(held.key)
-        if own is None or not own.is_lease or lease_of(own).value != self._encode_record(held):
+        if own is None or value_of(own) != self._encode_record(held):
             return False
-        others = self._find_other_records(held.key)
+        others = self._find_other_records(held)
         return all(one.stamps.get(holder, 0) < held.stamps[holder] for one in others for holder in claim.holder_ids)
 
     def was_deregistered(self, claim: InstanceClaim) -> bool:
         """Whether a claim is that of a registration which has ended permanently, and so must not be registered."""
-        key = instances.key_of(claim.instance, self._store.origin.node_id)
-        marks = (self._store.registers.get(instances.key_of_holder(key, one)) for one in claim.holder_ids)
+        endpoint = instances.endpoint_of(claim.instance)
+        marks = (self._store.registers.get(instances.key_of_holder(endpoint, one)) for one in claim.holder_ids)
         return claim.is_unique and any(mark is not None for mark in marks)
 
     def list_nodes_to_inform(self, held: LocalInstance, claim: InstanceClaim) -> list[str]:
@@ -336,23 +223,30 @@ class Registrations:
 
         Its server may then stop the earlier holders at once, and their nodes would take that for the instance's end.
         """
-        others, named = self._find_other_records(held.key), claim.holder_ids - {merge.UNNAMED_HOLDER}
+        others, named = self._find_other_records(held), claim.holder_ids - {merge.UNNAMED_HOLDER}
         if claim.is_draining or any(not named.isdisjoint(one.stamps) for one in others):  # a move has its own overlap
             return []
         return [one.record.origin.node_id for one in others if one.is_attended and not one.is_draining]
 
-    def _add_instance(self, key: str, instance: discovery_pb2.Instance, now: float) -> LocalInstance:
-        if len(self.instances) >= MAX_INSTANCES:
-            raise LimitError(f"{MAX_INSTANCES:,} instances are registered at this node; register at another one")
-        self._end_orders(key, self._store.unix_milliseconds(now - stale_orders.REGISTRATION_TIMEOUT))
+    def _add_instance(self, instance: discovery_pb2.Instance) -> LocalInstance:
+        if len(self.instances) >= instances.MAX_INSTANCES:
+            raise LimitError(
+                f"{instances.MAX_INSTANCES:,} instances are registered at this node; register at another one"
+            )
         # An instance that moves here keeps its health, so that it stays in lookups until its first check.
-        elsewhere = instances.find_by_name(self._store, instances.name_of(key), has_maintenance=False)
+        shown = [one for one in self._list_claimed(instance) if listing.is_counted(self._catalog, one)]
+        elsewhere = listing.merge_workers(self._catalog, shown).instance if shown else None
         health = HEALTHY if elsewhere is not None and elsewhere.health == instances.HEALTHY else AWAITING_CHECK
         ip = "" if elsewhere is None or scope_of(elsewhere.ip).is_loopback else elsewhere.ip
-        is_local = self._driver.has_address(ip or instance.address)
-        self.instances[key] = held = LocalInstance(key, instance, health, is_local=is_local)
+        if (key := instances.key_of(instance, self._store.origin.node_id)) in self.instances:
+            key = instances.key_of_role(instance, self._store.origin.node_id)
+        held = LocalInstance(key, instance, health, is_local=self._driver.has_address(ip or instance.address))
         held.ip = ip
+        self._index_instance(held)
         return held
+
+    def _index_instance(self, held: LocalInstance) -> None:
+        self.instances[held.key] = self._by_endpoint.setdefault(instances.endpoint_in(held.key), {})[held.key] = held
 
     def await_reconnect(self, held: LocalInstance, claim: InstanceClaim, now: float) -> None:
         """Keep an instance registered while its last holder, or the last one that serves, reconnects."""
@@ -370,7 +264,7 @@ class Registrations:
         # A call at a live node is open, so only the end of another call casts doubt on it.
         is_call, ended = holder not in TIMED_CLAIMS, claim.holder_ids - held.holder_ids - {merge.UNNAMED_HOLDER}
         has_fenced_call = False
-        for other in self._find_other_records(held.key):
+        for other in self._find_other_records(held):
             holders = ended if is_call or not other.is_attended else ended & {merge.TTL_HOLDER}
             if self._fence_claims(other, {one: held.called_at[one] for one in holders}):
                 has_fenced_call |= other.is_attended
@@ -387,28 +281,32 @@ class Registrations:
                 self._deadlines.cancel((held.key, holder))
         if held.claims:
             self._merge_claims(held)
-            self._time_health(held, now)
         else:
             self._end_instance(held)
         self._write_with_retry(held.key, now)
 
-    def deregister(self, key: str, node_id: str | None, now: float) -> list[Record]:
+    def deregister(self, instance: discovery_pb2.Instance, node_id: str | None, now: float) -> list[Record]:
         """Deregister an instance at one node, or at all if `node_id` is None, and return the writes.
+
+        If the instance has an ID, only the registrations with that ID end.
 
         Raises:
             ProtocolError: the node cannot write now.
         """
-        records = self._find_stored_records(key)
+        own, endpoint = self._store.origin.node_id, instances.endpoint_of(instance)
+        records = listing.describe_claims(self._catalog, self.list_old_entries(instance, None))
         ended = [one for one in records if node_id in (None, one.record.origin.node_id)]
         holders = {holder for one in ended for holder in one.stamps}
-        fence = discovery_pb2.StoredFence(deregistered=self._read_clock(now))
-        written = [self._write_fence(one, fence) for one in ended if one.record.slot != key]
-        held = self.instances.get(key) if node_id in (None, self._store.origin.node_id) else None
-        if held is not None:
-            holders |= held.holder_ids
-            self._end_instance(held)
+        fence = discovery_pb2.StoredFence(deregistered=self._writer.read_clock(now))
+        written = [self._write_fence(one, fence) for one in ended if one.record.origin.node_id != own]
         # Other nodes may still list a record of this node's previous generation.
-        if held is not None or len(written) < len(ended):
+        keys = {one.record.slot: None for one in ended if one.record.origin.node_id == own}
+        for held in list(self._by_endpoint.get(endpoint, {}).values()) if node_id in (None, own) else ():
+            if instance.id in ("", instances.id_of(held.instance)):
+                holders |= held.holder_ids
+                keys[held.key] = None
+                self._end_instance(held)
+        for key in keys:
             self._write_with_retry(key, now)
             if (removed := self._store.get(Kind.REGISTER, key)) is not None:
                 written.append(removed)
@@ -416,8 +314,19 @@ class Registrations:
         holders.difference_update(*(one.stamps for one in records if one not in ended))
         with suppress(ProtocolError):  # a node that cannot write can still end its own calls
             for holder in sorted(holders - {merge.UNNAMED_HOLDER, merge.TTL_HOLDER}):
-                self._write_mark(instances.key_of_holder(key, holder))
+                self._write_mark(instances.key_of_holder(endpoint, holder))
         return written
+
+    def list_old_entries(self, instance: discovery_pb2.Instance, node_id: str | None) -> list[ClaimedEntry]:
+        """Return the records that `deregister` ends, including the permanent ones of release 0.13.0."""
+        return [
+            one
+            for one in self._catalog.list_entries(instances.endpoint_of(instance))
+            if isinstance(one, ClaimedEntry)
+            and not (one.is_copy or listing.is_foreign(self._engine, one))
+            and node_id in (None, one.node_id)
+            and instance.id in ("", instances.id_of(one.instance))
+        ]
 
     # Fences
 
@@ -427,7 +336,7 @@ class Registrations:
             return
         stamp, held.served_at = held.served_at, 0
         if self._engine.sync_state.has_majority:  # otherwise the nodes that seem down may be serving their holders
-            for other in self._find_other_records(held.key):
+            for other in self._find_other_records(held):
                 if not other.is_attended:
                     self._fence_claims(other, dict.fromkeys(other.stamps, stamp))
 
@@ -440,16 +349,7 @@ class Registrations:
         return bool(due)
 
     def _write_fence(self, other: merge.NodeRecord, fence: discovery_pb2.StoredFence) -> Record:
-        store, writes, key = self._store, self._engine.writes, other.record.slot
-        value = fences.extend_fence(store, key, fence, instances.read_stamps(other.record))
-        self._witness_stamps([fence.deregistered, *fence.holders.values()])
-        ttl = MAX_TTL if instances.stored_instance(other.record).is_permanent else fences.FENCE_TTL
-        put = partial(writes.put, key_of_fence(key, store.origin.node_id), value, ttl=ttl, is_urgent=True)
-        return self._driver.apply_write(partial(put, needs_room=False))  # like a delete, it ends an instance
-
-    def _witness_stamps(self, stamps: Iterable[int]) -> None:
-        """Keep the next write's clock from being below these stamps, so that a call that follows it has a later one."""
-        self._store.clock.witness(max(stamps) - 1)
+        return self._writer.write_fence(cast("ClaimedEntry", self._catalog.find_entry(other.record.slot)), fence)
 
     def _write_mark(self, key: str) -> Record:
         put = partial(self._engine.writes.put, key, DEREGISTERED, ttl=DEREGISTERED_TTL, is_urgent=True)
@@ -460,25 +360,7 @@ class Registrations:
     def on_health(self, held: LocalInstance, health: Health, now: float) -> None:
         """Publish a new verdict of an instance's check."""
         held.health = health
-        self._time_health(held, now)
         self._write_with_retry(held.key, now)
-
-    def _miss_heartbeat(self, held: LocalInstance, now: float) -> None:
-        if held.check is not None:
-            self.on_health(held, Health(cause=f"no heartbeat for {held.check.plan.heartbeat:g} s"), now)
-
-    def _time_health(self, held: LocalInstance, now: float) -> None:
-        """Start or cancel the timers that depend on an instance's health. A running one is never extended."""
-        renewal, is_healthy = held.claims.get(TTL_CLAIM), held.health.is_healthy
-        periods = {
-            _HEARTBEAT: held.check.plan.heartbeat if held.check and is_healthy else 0.0,
-            _GIVE_UP: renewal.check.deregister_after if renewal and renewal.check and not is_healthy else 0.0,
-        }
-        for name, seconds in periods.items():
-            if not seconds:
-                self._deadlines.cancel((held.key, name))
-            elif now + seconds < self._deadlines.time_of((held.key, name)):
-                self._deadlines.set((held.key, name), now + seconds)
 
     def on_host_resolved(self, held: LocalInstance, ip: str, now: float) -> None:
         """Publish the new IP address of an instance's host name."""
@@ -499,84 +381,79 @@ class Registrations:
         self._deadlines = Deadlines()
 
     def restore(self, now: float) -> None:
-        """Restore the instances of the node's previous run, so that their clients have time to reconnect.
-
-        Call this in the same step in which the node becomes ready, because its member record makes them visible again.
-        """
+        """Restore the instances of the node's previous run, so that their clients have time to reconnect."""
         store, former = self._store, self._engine.view.lifecycle.former_run
-        # A restored backup has a new generation, so its instances are stored but not visible.
-        records = {} if former is None else {one.slot: one for one in store.leases.bound_to(former.origin, store.now)}
-        for key in store.registers.keys.after(instances.PREFIX):
-            record = store.registers.get(key)
-            if record is not None and record.origin.node_id == store.origin.node_id and not _is_mark(record):
-                records[key] = record
-        self._may_reuse_clocks = former is not None and former.has_crashed
-        for key, record in records.items():
-            if isinstance(key, str) and key.startswith(instances.PREFIX) and key not in self.instances:
-                self._run_guarded(key, partial(self._restore_instance, record, former, now))
+        for entry in list(self._catalog.presence.by_node.get(store.origin.node_id, {}).values()):
+            if (
+                isinstance(entry, ClaimedEntry)
+                and not old_records.is_of_table(entry)
+                and entry.key not in self.instances
+            ):
+                self._run_guarded(entry.key, partial(self._restore_instance, entry, former, now))
         # Delete the instances that the first sync has dropped, or the core may write them again, without a holder.
         for slot in list(store.leases.dropped):
             if isinstance(slot, str) and slot.startswith(instances.PREFIX) and store.registers.get(slot) is None:
                 self._write_with_retry(slot, now)
 
-    def _restore_instance(self, record: Record, former: FormerRun | None, now: float) -> None:
-        key, instance = record.slot, instances.instance_of(self._store, record)
-        if instance is None or self._is_superseded(record):
-            self._write_with_retry(key, now)
-            return
-        stored, is_local = instances.stored_instance(record), self._driver.has_address(instance.ip or instance.address)
+    def _restore_instance(self, entry: ClaimedEntry, former: FormerRun | None, now: float) -> None:
+        key, instance, stored = entry.key, entry.instance, entry.read_stored()
+        is_local = self._driver.has_address(instance.ip or instance.address)
         was_own_host = former is not None and instance.address == addresses.parse(former.peer_address).host
-        if (stored.stored_is_local or was_own_host) and not (is_local or is_host_name(instance.address)):
+        has_lost_address = (stored.stored_is_local or was_own_host) and not (is_local or is_host_name(instance.address))
+        if has_lost_address or self._is_superseded(entry):
             self._write_with_retry(key, now)
             return
-        asked = stored.stored_check if stored.HasField("stored_check") else None
-        if asked is not None:
-            asked.target = without_credentials(asked.target)  # earlier releases stored them, and never sent them
-        if key != instances.key_of(instance, instance.node_id):  # it has an IPv4-mapped address
+        if instances.endpoint_in(key) != entry.endpoint:  # it has an IPv4-mapped address
             self._write_with_retry(key, now)
             if (key := instances.key_of(instance, instance.node_id)) in self.instances:
                 return
-        check = None if asked is None else self._driver.plan_check(asked, instance)
-        is_checked = stored.stored_is_checked or asked is not None
-        ttl = math.inf if instance.is_permanent else instance.ttl.seconds
-        seconds = ttl or max(RECONNECT_GRACE_PERIOD, self._store.leases.grace.minimum_of(record))
-        # Only the instance can confirm a heartbeat check, so that keeps its health like a TTL.
-        trusted_for = (check and check.heartbeat) or (-math.inf if is_checked else seconds)
+        asked = stored.stored_check if stored.HasField("stored_check") else None
+        check = None if asked is None else self._plan_stored_check(asked, entry)
+        is_checked, ttl = stored.stored_is_checked or asked is not None, instance.ttl.seconds
+        seconds = ttl or max(RECONNECT_GRACE_PERIOD, self._catalog.presence.grace.minimum_of(entry))
         health = Health(instance.health == instances.HEALTHY, instance.cause, instance.cause_code)
-        downtime = bound_downtime(self._store, record, former, now, stored.stored_restored_since)
-        if health.is_healthy and downtime > trusted_for:
+        downtime = bound_downtime(self._store, entry.record, former, now, stored.stored_restored_since)
+        if health.is_healthy and (is_checked or downtime > seconds):
             health = AWAITING_CHECK if is_checked else AWAITING_HOLDER
-        definition = _read_definition(self._store, record)
-        held = self.instances[key] = LocalInstance(key, definition, health, is_local=is_local)
+        definition = copy(instance)
+        definition.node_id, definition.ip, definition.weight = "", "", stored.weight
+        self._index_instance(held := LocalInstance(key, definition, health, is_local=is_local))
         held.is_checked, held.phase, held.ip = is_checked, Phase.HELD if ttl else Phase.RESTORED, instance.ip
-        if health.is_healthy and trusted_for < math.inf:
+        if health.is_healthy:
             held.restored_since = now + self._store.wall_offset - downtime
-        held.stamps, held.called_at = dict(stamps := instances.read_stamps(record)), dict(stamps)
-        claim = InstanceClaim(definition, check, asked, "", frozenset(stamps), stored.stored_is_in_process)
+        held.stamps, held.called_at = dict(entry.stamps), dict(entry.stamps)
+        claim = InstanceClaim(definition, check, asked, "", frozenset(entry.stamps), stored.stored_is_in_process)
         claim = claim._replace(is_local=scope_of(instance.ip).is_loopback)
         self._add_timed_claim(held, TTL_CLAIM if ttl else RECONNECT_CLAIM, claim, now + seconds)
-        self._index_id(held)
         self._changed[held] = None
+        self._count_memory(held)
         if check is not None:
             self._merge_claims(held)
-            self._time_health(held, now)
         self._follow_other_nodes(held, now)
 
-    def _is_superseded(self, restored: Record) -> bool:
+    def _plan_stored_check(self, asked: discovery_pb2.Check, entry: ClaimedEntry) -> check_plans.CheckPlan | None:
+        """Return None if a later version has stored a check that this one cannot run."""
+        asked.target = check_plans.without_credentials(
+            asked.target
+        )  # earlier releases stored them, and never sent them
+        try:
+            return check_plans.plan_basic_check(asked, entry.instance.address, entry.instance.port, is_local=True)
+        except LocalError as error:
+            self._driver.report_failure(error, entry.key)
+            return None
+
+    def _is_superseded(self, restored: ClaimedEntry) -> bool:
         """Whether all holders in a record of the previous run are fenced, or have called at other nodes since."""
-        stored = instances.stored_instance(restored)
-        others = [one for one in self._find_other_records(restored.slot) if not _is_twin(stored, one)]
-        own = instances.describe_records(self._store, [restored])
-        return all(merge.is_leftover(one._replace(is_attended=True), others) for one in own)
+        others = [one for one in self._list_claimed(restored.instance) if one.node_id != restored.node_id]
+        described = listing.describe_claims(self._catalog, others)
+        own = listing.describe_claims(self._catalog, [restored])
+        return all(merge.is_leftover(one._replace(is_attended=True), described) for one in own)
 
     # Inputs from other nodes
 
     def _on_record_change(self, key: str) -> None:
-        """Note a change of any node's record. The store is in the middle of a merge, so `tick` reacts to it."""
-        if key.startswith(MAINTENANCE_PREFIX):
-            for affected in maintenance.list_affected_keys(self._store, key, instances.PREFIX):
-                self._store.registers.touch(affected)
-        elif self.instances and (held := self.instances.get(key_at_node(key, self._store.origin.node_id))) is not None:
+        """Note a change of any node's record, to which `tick` reacts."""
+        for held in self._by_endpoint.get(instances.endpoint_in(key), {}).values():
             self._changed_elsewhere[held] = None
             self._driver.request_tick()
 
@@ -594,7 +471,7 @@ class Registrations:
 
     def _follow_fences(self, held: LocalInstance, now: float) -> None:
         """Drop each fenced claim, or stamp it again."""
-        fence, clock = fences.read_fence(self._store, held.key), self._read_clock(now)
+        fence, clock = self._catalog.fences.read_fence(held.key), self._writer.read_clock(now)
         for holder, claim in list(held.claims.items()):
             remaining = set()
             for one in () if self.was_deregistered(claim) else claim.holder_ids:
@@ -614,10 +491,11 @@ class Registrations:
         if TTL_CLAIM not in held.claims:
             return
         name, renewed_at = (held.key, TTL_CLAIM), held.called_at.get(merge.TTL_HOLDER, 0)
-        for other in self._find_other_records(held.key):
-            is_later = other.is_attended and other.stamps.get(merge.TTL_HOLDER, 0) > renewed_at
-            if is_later and not _is_twin(discovery_pb2.Instance.FromString(self._encode_record(held)), other):
-                ttl = instances.stored_instance(other.record).ttl.ToTimedelta().total_seconds()
+        for other in self._find_other_records(held):
+            if other.is_attended and other.stamps.get(merge.TTL_HOLDER, 0) > renewed_at:
+                ttl = check_plans.seconds_of(
+                    cast("ClaimedEntry", self._catalog.find_entry(other.record.slot)).instance.ttl
+                )
                 self._deadlines.set(name, min(self._deadlines.time_of(name), now + max(RECONNECT_GRACE_PERIOD, ttl)))
 
     # State and records
@@ -629,44 +507,41 @@ class Registrations:
     def _merge_claims(self, held: LocalInstance) -> None:
         if held.merge_claims():
             self._changed[held] = None
-        self._index_id(held)
+        self._count_memory(held)
 
-    def _index_id(self, held: LocalInstance) -> None:
-        if self.by_local_id.get(held.local_id) is held:
-            del self.by_local_id[held.local_id]
-        if self.by_check_id.get(held.check_id) is held:
-            del self.by_check_id[held.check_id]
-        held.local_id = "" if held.is_deregistered else max(claim.local_id for claim in held.claims.values())
-        if held.local_id:
-            self.by_local_id[held.local_id] = held
-        held.check_id = held.local_id and held.instance.metadata.get(labels.CHECK_ID, "")
-        if held.check_id:
-            self.by_check_id[held.check_id] = held
+    def _count_memory(self, held: LocalInstance) -> None:
+        size = 0 if held.is_deregistered else _INSTANCE_BYTES + 3 * held.instance.ByteSize()
+        self._store.usage.count_service_state(size - held.counted_bytes)
+        held.counted_bytes = size
 
     def _end_instance(self, held: LocalInstance, phase: Phase = Phase.ENDED) -> None:
         """Forget an instance regardless of its claims. The next write of its key deletes its record."""
-        del self.instances[held.key]
-        for name in (*TIMED_CLAIMS, _HEARTBEAT, _GIVE_UP):
+        neighbours = self._by_endpoint[endpoint := instances.endpoint_in(held.key)]
+        del self.instances[held.key], neighbours[held.key]
+        if not neighbours:
+            del self._by_endpoint[endpoint]
+        for name in TIMED_CLAIMS:
             self._deadlines.cancel((held.key, name))
         held.phase, held.check = phase, None
-        self._index_id(held)
+        self._count_memory(held)
         self._changed[held] = None
 
-    def _end_orders(self, key: str, started_by: float = math.inf) -> None:
-        for order in stale_orders.list_for_instance(self._store, key, started_by):
-            self._driver.apply_write(partial(self._engine.writes.delete, order.key, is_urgent=True))
+    def _list_claimed(self, instance: discovery_pb2.Instance) -> list[ClaimedEntry]:
+        """Return the records of an instance's workers at all nodes, including those that are down."""
+        return [
+            one
+            for one in self._catalog.list_entries(instances.endpoint_of(instance))
+            if isinstance(one, ClaimedEntry)
+            and instances.are_workers(one.instance, instance)
+            and not (old_records.is_of_table(one) or listing.is_foreign(self._engine, one))
+        ]
 
-    def _find_other_records(self, key: str) -> list[merge.NodeRecord]:
-        """Return the records of an instance at all other nodes, including those that are down."""
-        found = self._store.leases.find_instance_records(key)
-        return instances.describe_records(self._store, [record for record in found if record.slot != key])
-
-    def _find_stored_records(self, key: str) -> list[merge.NodeRecord]:
-        """Return the records of an instance at all nodes, including those that are down."""
-        return instances.describe_records(self._store, self._store.leases.find_instance_records(key))
+    def _find_other_records(self, held: LocalInstance) -> list[merge.NodeRecord]:
+        others = (one for one in self._list_claimed(held.instance) if one.node_id != self._store.origin.node_id)
+        return listing.describe_claims(self._catalog, others)
 
     def _encode_record(self, held: LocalInstance) -> bytes:
-        incarnation = instances.first_incarnation_of(self._store, self._store.origin.node_id)
+        incarnation = first_incarnation_of(self._store, self._store.origin.node_id)
         return held.encode_record(incarnation, are_clients_local=self._are_clients_local)
 
     def _write_with_retry(self, key: str, now: float) -> None:
@@ -679,58 +554,21 @@ class Registrations:
                 self._driver.report_failure(error, key)
             self._deadlines.set((key, _WRITE_RETRY), now + WRITE_RETRY_INTERVAL)
 
-    def _write_instance(self, key: str, *, is_urgent: bool = True, needs_room: bool = False) -> None:
-        """Write or delete an instance's record, unless the store already matches.
-
-        Every write but that of a new instance is urgent, so a failing disk rejects only new instances. Only a claim
-        `needs_room`: the rest of a record is small, and a full node must not keep a failed instance in the lookups.
-        """
+    def _write_instance(self, key: str, *, is_new: bool = False, needs_room: bool = False) -> None:
+        """Write or delete an instance's record, unless the store already matches."""
         if self.is_closed:
             return
-        store, writes = self._store, self._engine.writes
-        if self._may_reuse_clocks and not self._engine.sync_state.has_synced:
-            store.clock.witness(store.clock.time + UNSAVED_TICKS)
-        self._may_reuse_clocks = False
-        held, record = self.instances.get(key), store.get(Kind.REGISTER, key)
-        stored = None if record is None or not record.is_lease or record.is_released else lease_of(record).value
-        if held is None:
-            if stored is not None or key in store.leases.dropped:
-                self._driver.apply_write(partial(writes.delete, key, is_urgent=is_urgent))
-            self._end_orders(key)
-            return
-        # A record of an earlier generation disappears with that generation, so it must be rewritten.
-        if (value := self._encode_record(held)) != stored or record is None or record.origin != store.origin:
-            self._witness_stamps(held.stamps.values())
-            put = partial(writes.put, key, value, node_bound=True, is_urgent=is_urgent, needs_room=needs_room)
-            self._driver.apply_write(put)
+        if (held := self.instances.get(key)) is None:
+            if (entry := self._catalog.find_entry(key)) is None or not old_records.is_of_table(entry):
+                self._writer.write_record(key, None)
+            self.on_key_freed(key)
+        elif self._writer.write_record(
+            key, self._encode_record(held), held.stamps.values(), is_new=is_new, needs_room=needs_room
+        ):
             self._changed[held] = None
-
-
-def _is_mark(record: Record) -> bool:
-    return record.is_lease and lease_of(record).value == DEREGISTERED
-
-
-def _is_twin(own: discovery_pb2.Instance, other: merge.NodeRecord) -> bool:
-    """Whether two nodes have the same permanent registration, apart from its ID. Both then last, for redundancy.
-
-    One that differs replaces the earlier one, whose definition must not return. A heartbeat moves its registration.
-    """
-    if not own.is_permanent or own.stored_check.HasField("heartbeat"):
-        return False
-    stored = instances.stored_instance(other.record)
-    is_equal = all(getattr(own, name) == getattr(stored, name) for name in _DEFINING_FIELDS)
-    return is_equal and not other.is_draining
 
 
 def _replaces(claim: InstanceClaim, awaited: InstanceClaim) -> bool:
     """Whether a claim ends the wait for a call. Another holder's drain does not, since the awaited one may serve."""
     is_other = bool(awaited.holder_ids - {merge.UNNAMED_HOLDER}) and claim.holder_ids.isdisjoint(awaited.holder_ids)
     return awaited.is_draining or not (claim.is_draining and is_other)
-
-
-def _read_definition(store: Store, record: Record) -> discovery_pb2.Instance:
-    """Return the instance of a valid record, without the fields that a node adds when it writes or reads one."""
-    found, stored = discovery_pb2.Instance(), instances.stored_instance(record)
-    found.CopyFrom(cast("discovery_pb2.Instance", instances.instance_of(store, record)))
-    found.node_id, found.ip, found.zone, found.weight = "", "", stored.zone, stored.weight
-    return found

@@ -1,85 +1,102 @@
-"""Runs the registry's state machine (`registrations.py`) in a node: its timer, health checks, name lookups and logs."""
+"""Runs the registry's state machine (`state.py`) in a node: its timer, health checks, name lookups and logs."""
 
 import asyncio
 import math
-from collections.abc import Callable, Iterator
-from contextlib import contextmanager
+from collections.abc import Callable, Hashable, Iterator
+from contextlib import suppress
 from functools import partial
 from typing import Any, cast
 
-from gossip_grpc.core.model.records import Record
-from gossip_grpc.errors import LocalError
+from gossip_grpc.core.liveness.sync_state import SyncState
+from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import checks, instances, maintenance
-from gossip_grpc.node.discovery.checks import CheckPlan, CheckRateLimiter, CheckState
-from gossip_grpc.node.discovery.host_lookups import MAX_LOOKUPS, follow_host_name
+from gossip_grpc.node.discovery import check_plans, checks, folding, instances
+from gossip_grpc.node.discovery.check_plans import CheckPlan
+from gossip_grpc.node.discovery.checks import CheckRateLimiter, CheckState
+from gossip_grpc.node.discovery.default_address import own_address
+from gossip_grpc.node.discovery.host_lookups import MAX_LOOKUPS, RETRY_INTERVAL, HostName, follow_host_name
 from gossip_grpc.node.discovery.host_names import is_host_name
-from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, ActiveCheck, Health, InstanceClaim, LocalInstance
-from gossip_grpc.node.discovery.registrations import Registrations
+from gossip_grpc.node.discovery.local_instance import TTL_CLAIM, Health, InstanceClaim, LocalInstance
+from gossip_grpc.node.discovery.pacing import PacedResult
+from gossip_grpc.node.discovery.probes import Result
+from gossip_grpc.node.discovery.rows import OwnCheck, Row
+from gossip_grpc.node.discovery.state import RegistryState
 from gossip_grpc.node.discovery.uptime_probes import learn_cluster_uptime
 from gossip_grpc.node.discovery.zone_distances import ZoneDistances
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.peers.routes import is_address_gone
+from gossip_grpc.node.watch.wakeups import Waits
 from gossip_grpc.process.config import addresses
 from gossip_grpc.process.runtime.logs import get_logger
 
+type _Tasks = dict[Hashable, tuple[object, asyncio.Task[None]]]
+"""The tasks of one registration, by what they do, each with the definition for which it was started."""
+
+type _Wanted = dict[Hashable, tuple[object, Callable[[], asyncio.Task[None]]]]
+
+_LOOKUP = 0
+"""Names the task that resolves a host name. The task of a check has the check's ID, which is a string."""
+
 
 class Registry:
-    """All instances that are registered at one node. `Registrations` documents the inputs.
+    """The service discovery of one node. Read `state` freely, and change it only within `step`.
 
     Args:
         write: the node's write path, `RunningNode.apply_write`.
         failover_grace: seconds for which an instance on another machine outlives its node.
+        has_file: whether the node has a services file.
+
+    Attributes:
+        waits: woken for the lower-case name of each service that may have changed, and with an empty name for any
+            service, machine or member. All are woken when the sync status changes, and when the node stops.
+        on_checks_change: called after each input that has changed the table, to read the states of its checks.
     """
 
     def __init__(
-        self, driver: Driver, write: Callable[[Callable[[float], Any]], Any], zone: str, failover_grace: float = 0.0
+        self,
+        driver: Driver,
+        write: Callable[[Callable[[float], Any]], Any],
+        zone: str,
+        failover_grace: float = 0.0,
+        *,
+        has_file: bool = False,
     ) -> None:
-        self._write = write
         self.distances = ZoneDistances(driver, zone)
+        self.waits = Waits()
+        self.on_checks_change: list[Callable[[], None]] = []
+        self._write = write
         self._driver = driver
-        self._state = Registrations(driver.engine, self, failover_grace)
         self._timer: asyncio.Handle | None = None
         self._timer_deadline = math.inf
-        self._checks: dict[LocalInstance, tuple[ActiveCheck, asyncio.Task[None]]] = {}
-        self._lookups: dict[LocalInstance, asyncio.Task[None]] = {}
+        self._is_closed = False
+        self.state = RegistryState(driver.engine, self, failover_grace, has_file=has_file)
+        self.catalog = self.state.catalog
+        self._tasks: dict[Hashable, _Tasks] = {}  # by instance, by the ID of a row, or for the registry itself
         self._lookup_slots = asyncio.Semaphore(MAX_LOOKUPS)
-        self._failing: set[LocalInstance] = set()  # last logged as unhealthy
+        self._failing: set[LocalInstance | str] = set()  # last logged as unhealthy
         self._change_events: dict[LocalInstance, asyncio.Event] = {}
         self._limiter = CheckRateLimiter()
         self._log = get_logger(node_id=driver.engine.store.origin.node_id)
+        driver.on_sync_change(self._on_sync_change)
         learn_cluster_uptime(driver)
 
     def __len__(self) -> int:
-        return len(self._state.instances)
+        return len(self.state.registrations.instances) + len(self.state.table.rows)
 
     @property
     def is_closed(self) -> bool:
         """Whether the node is shutting down."""
-        return self._state.is_closed
-
-    def has_instance(self, instance: discovery_pb2.Instance) -> bool:
-        """Return whether an instance with this service, address and port is registered here."""
-        return instances.key_of(instance, self._driver.engine.store.origin.node_id) in self._state.instances
-
-    def find_key(self, local_id: str) -> str:
-        """Return the key of the permanent registration or the file's service with this ID; empty if there is none."""
-        held = self._state.by_local_id.get(local_id)
-        return "" if held is None else held.key
-
-    def find_id_by_check(self, check_id: str) -> str:
-        """Return the ID that `find_key` takes, given the `CHECK_ID` in the metadata; empty if there is none."""
-        held = self._state.by_check_id.get(check_id)
-        return "" if held is None else held.local_id
+        return self._is_closed
 
     def unhealthy_instances(self) -> Iterator[discovery_pb2.Instance]:
-        """Return the local instances that are unhealthy, excluding those that drain or are in maintenance."""
-        store = self._driver.engine.store
-        for held in self._state.instances.values():
-            if (instance := held.current_instance()).health == instances.UNHEALTHY:
-                instance.node_id = store.origin.node_id
-                if not maintenance.read_orders(store).find(instance, store.registers.get(held.key)):
-                    yield instance
+        """Return the instances with a local registration that is unhealthy, each once."""
+        name = self._driver.engine.store.origin.node_id
+        for endpoint in {one.endpoint for one in self.catalog.presence.by_node.get(name, {}).values()} - {""}:
+            for folded in self.catalog.list_folded(endpoint)[:1]:
+                own = [one.instance for one in folded.registrations if one.instance.node_id == name]
+                # Of two roles on one port, one always fails.
+                if own and all(one.health == instances.UNHEALTHY for one in own):
+                    yield own[0]
 
     def next_change(self, held: LocalInstance) -> asyncio.Event:
         """Return an event that is set when a registered instance next changes or ends."""
@@ -90,58 +107,81 @@ class Registry:
         while self._change_events:
             self._change_events.popitem()[1].set()
 
-    def was_deregistered(self, claim: InstanceClaim) -> bool:
-        """Whether a claim is that of a registration which has ended permanently."""
-        return self._state.was_deregistered(claim)
-
-    def list_nodes_to_inform(self, held: LocalInstance, claim: InstanceClaim) -> list[str]:
-        """Return the nodes that must have a new holder's record before that holder hears of its success."""
-        return self._state.list_nodes_to_inform(held, claim)
+    def log_rejection(self, error: ProtocolError, service: str, registration_id: str = "") -> None:
+        """Log a registration that has failed, because some clients hide that from their users."""
+        self._log.warning("rejected a registration", service=service[:255], id=registration_id[:256], error=str(error))
 
     # Inputs
 
+    def step[T](self, work: Callable[[float], T]) -> T:
+        """Apply an input to the state machine, given the time, and execute its effects even if it raises."""
+        now = self._driver.now()
+        try:
+            return work(now)
+        finally:
+            self.state.flush(now)
+            for held in self.state.registrations.take_changes():
+                self._follow_instance(held)
+            for registration_id in (changed := self.state.publisher.take_changed_ids()):
+                self._follow_row(registration_id)
+            for listener in self.on_checks_change if changed else ():
+                listener()
+            for service in self.catalog.take_changed_services():
+                self.waits.wake(service)
+            self._set_timer(self.state.deadline())
+
     def restore_instances(self) -> None:
         """Restore the instances of the node's previous run."""
-        self._step(self._state.restore)
+        self.step(self.state.restore)
 
     def register(self, claim: InstanceClaim, holder: object = TTL_CLAIM, ttl: float = 0.0) -> LocalInstance:
         """Add or replace a holder's claim on an instance."""
-        return self._step(partial(self._state.register, claim, holder, ttl=ttl))
-
-    @contextmanager
-    def replacing(self, instance: discovery_pb2.Instance) -> Iterator[None]:
-        """Let a permanent registration take the ID of a local instance, which then ends in the same step."""
-        self._state.replaceable.append(key := instances.key_of(instance, self._driver.engine.store.origin.node_id))
-        try:
-            yield
-        finally:
-            self._state.replaceable.remove(key)
-
-    def on_heartbeat(self, instance: discovery_pb2.Instance, problem: str) -> LocalInstance | None:
-        """Apply an instance's own report of its health."""
-        return self._step(partial(self._state.on_heartbeat, instance, checks.as_cause(problem)))
+        return self.step(partial(self.state.registrations.register, claim, holder, ttl=ttl))
 
     def await_reconnect(self, held: LocalInstance, claim: InstanceClaim) -> None:
         """Keep an instance registered while its last holder reconnects."""
-        self._step(partial(self._state.await_reconnect, held, claim))
+        self.step(partial(self.state.registrations.await_reconnect, held, claim))
 
     def release(self, held: LocalInstance, holder: object) -> None:
         """Remove a holder's claim."""
-        self._step(partial(self._state.release, held, holder))
+        self.step(partial(self.state.registrations.release, held, holder))
 
-    def deregister(self, key: str, node_id: str | None) -> list[Record]:
-        """Deregister an instance at one node, or at all if `node_id` is None, and return the writes."""
-        return self._step(partial(self._state.deregister, key, node_id))
+    def set_address(self, address: str) -> None:
+        """Apply the node's IP address to the permanent registrations that state none."""
+        if address != self.state.table.address and not self.is_closed:
+            self.step(lambda _: self.state.table.set_address(address))
+
+    def follow_address(self, peer_address: str) -> None:
+        """Find the node's IP address, if the table needs it."""
+
+        async def look_up() -> None:
+            while True:
+                with suppress(LocalError):
+                    return self.set_address(await own_address(peer_address, "address"))
+                await asyncio.sleep(RETRY_INTERVAL)
+
+        table = self.state.table
+        is_needed = table.machine.checks or any(row.stored.has_node_address for row in table.rows.values())
+        start = partial(self._driver.background.run, "resolving host names", look_up, ends=True)
+        self._update_tasks(self, {_LOOKUP: (peer_address, start)} if is_needed else {})
 
     def on_address_lost(self, address: str) -> None:
-        """Deregister the instances at an address that this machine has lost."""
-        self._step(partial(self._state.on_address_lost, address))
+        """End the connections and TTLs of the instances at an address that this machine has lost."""
+        self.step(partial(self.state.registrations.on_address_lost, address))
 
     def close(self) -> None:
-        """Drop all instances, and stop their checks."""
-        self._step(lambda _: self._state.close())
+        """Drop all connections and TTLs, and stop all checks."""
+        self._is_closed = True
+        self.step(lambda _: self.state.close())
+        for owner in list(self._tasks):
+            self._update_tasks(owner, {})
+        self.waits.wake_all()
         if self._timer is not None:
             self._timer.cancel()
+
+    def _on_sync_change(self, old: SyncState, new: SyncState) -> None:
+        if old.status is not new.status:
+            self.waits.wake_all()
 
     # The `RegistryDriver` of the state machine
 
@@ -153,17 +193,13 @@ class Registry:
         """Whether an IP address belongs to this machine."""
         return not is_address_gone(address)
 
-    def plan_check(self, stored: discovery_pb2.Check, instance: discovery_pb2.Instance) -> CheckPlan | None:
-        """Return the plan of a stored health check, or None if a later version has stored one that this cannot run."""
-        try:
-            return checks.decode_check(stored, instance.address, instance.port, is_local=True)
-        except LocalError as error:
-            self._driver.background.report_failure("checking services", error, service=instance.service)
-            return None
-
     def request_tick(self) -> None:
         """Tick in the next iteration of the event loop."""
         self._set_timer(-math.inf)
+
+    def report_removal(self, instance: discovery_pb2.Instance, cause: str) -> None:
+        """Log the end of a permanent registration."""
+        self._log.info("removed a registration", **_describe(instance), id=instances.id_of(instance), cause=cause)
 
     def report_failure(self, error: Exception, key: str) -> None:
         """Log and count an unexpected error."""
@@ -171,75 +207,139 @@ class Registry:
 
     # Effects
 
-    def _step[T](self, work: Callable[[float], T]) -> T:
-        """Apply an input to the state machine, and execute its effects even if it raises."""
-        try:
-            return work(self._driver.now())
-        finally:
-            for held in self._state.take_changes():
-                self._update_lookup(held)
-                self._update_check(held)
-                if held.is_deregistered:
-                    self._failing.discard(held)
-                elif held.check is not None and held.check.plan.heartbeat and not held.health.cause_code:
-                    self._log_health(held)
-                if (event := self._change_events.pop(held, None)) is not None:
-                    event.set()
-            self._set_timer(self._state.deadline())
-
     def _set_timer(self, deadline: float) -> None:
         if deadline >= self._timer_deadline or self.is_closed:
             return
         if self._timer is not None:
             self._timer.cancel()
         loop, self._timer_deadline = asyncio.get_running_loop(), deadline
-        # unsupervised: `Registrations.tick` never raises
+        # unsupervised: `RegistryState.tick` never raises
         self._timer = loop.call_soon(self._tick) if deadline <= loop.time() else loop.call_at(deadline, self._tick)
 
     def _tick(self) -> None:
         due, self._timer, self._timer_deadline = self._timer_deadline, None, math.inf
-        self._step(lambda now: self._state.tick(max(now, due)))  # a timer may fire within the clock's resolution
+        self.step(lambda now: self.state.tick(max(now, due)))  # a timer may fire within the clock's resolution
 
-    def _update_lookup(self, held: LocalInstance) -> None:
-        """Start or stop resolving an instance's host name."""
-        if held.is_deregistered and held in self._lookups:
-            self._lookups.pop(held).cancel()
-        elif not held.is_deregistered and held not in self._lookups and is_host_name(held.instance.address):
+    def _update_tasks(self, owner: Hashable, wanted: _Wanted) -> None:
+        """Start, replace or stop the tasks of a registration. One whose definition is unchanged keeps running."""
+        tasks = self._tasks.pop(owner, {})
+        for name in [
+            name for name, (definition, _) in tasks.items() if name not in wanted or wanted[name][0] != definition
+        ]:
+            tasks.pop(name)[1].cancel()
+        tasks |= {name: (definition, start()) for name, (definition, start) in wanted.items() if name not in tasks}
+        if tasks:
+            self._tasks[owner] = tasks
 
-            def on_resolved(ip: str) -> None:
-                self._step(partial(self._state.on_host_resolved, held, ip))
+    def _follow_instance(self, held: LocalInstance) -> None:
+        wanted: _Wanted = {}
+        if held.is_deregistered:
+            self._failing.discard(held)
+        elif is_host_name(address := held.instance.address):
 
-            following = partial(follow_host_name, held, self._lookup_slots, on_resolved)
-            self._lookups[held] = self._driver.background.run("resolving host names", following)
+            def describe() -> HostName:
+                return HostName(address, held.ip, any(claim.is_local for claim in held.claims.values()))
 
-    def _update_check(self, held: LocalInstance) -> None:
-        """Start, replace or stop an instance's health check. An unchanged check keeps running."""
-        if held in self._checks:
-            if self._checks[held][0] is held.check:
-                return
-            self._checks.pop(held)[1].cancel()
-        if held.check is None or (probe := held.check.plan.probe) is None:
+            resolved = partial(self.state.registrations.on_host_resolved, held)
+            wanted[_LOOKUP] = address, partial(self._start_lookup, describe, resolved)
+        if held.check is not None:
+            wanted["check"] = held.check, partial(self._start_instance_check, held, held.check.plan)
+        self._update_tasks(held, wanted)
+        if (event := self._change_events.pop(held, None)) is not None:
+            event.set()
+
+    def _follow_row(self, registration_id: str) -> None:
+        table, wanted = self.state.table, cast("_Wanted", {})
+        if (row := table.find_row(registration_id)) is None or self.is_closed:
+            self._failing.discard(registration_id)
+            self._update_tasks(registration_id, {})
             return
-        plan, background, service = held.check.plan, self._driver.background, held.instance.service
-        verdict = CheckState(plan.failures, plan.successes, healthy=held.health.is_healthy, cause=held.health.cause)
+        address = row.instance.address if row.id else table.address
+        if is_host_name(address):
+
+            def describe() -> HostName:
+                return HostName(address, row.instance.ip, row.stored.is_from_local_caller)
+
+            wanted[_LOOKUP] = (
+                (row, address),
+                partial(self._start_lookup, describe, lambda ip, _: table.on_host_resolved(row, ip)),
+            )
+        for check in row.checks.values() if address else ():
+            if check.kind not in ("heartbeat", folding.MAINTENANCE_KIND):
+                wanted[check.id] = (
+                    (check, address, row.instance.port),
+                    partial(self._start_row_check, row, check, address),
+                )
+        self._update_tasks(registration_id, wanted)
+        judged = discovery_pb2.Instance(service=row.instance.service, address=address, port=row.instance.port)
+        folding.apply_checks(judged, row.describe_checks(), ())
+        if judged.cause_code != instances.UNVERIFIED:
+            self._log_health(registration_id, judged)
+
+    def _start_lookup(
+        self, describe: Callable[[], HostName], resolved: Callable[[str, float], None]
+    ) -> asyncio.Task[None]:
+        following = partial(follow_host_name, describe, self._lookup_slots, lambda ip: self.step(partial(resolved, ip)))
+        return self._driver.background.run("resolving host names", following)
+
+    def _start_instance_check(self, held: LocalInstance, plan: CheckPlan) -> asyncio.Task[None]:
+        status = folding.PASSING if held.health.is_healthy else folding.CRITICAL
+        paced = PacedResult(Result(folding.NO_RESULT if held.health.cause_code else status, held.health.cause))
+
+        def report(result: Result) -> None:
+            paced.last = result
+            if result.status != paced.published.status or paced.due_at() <= self._driver.now():
+                paced.publish(self._driver.now())
+                health = Health(result.status != folding.CRITICAL, folding.as_cause(paced.published.output))
+                self.step(partial(self.state.registrations.on_health, held, health))
+                self._log_health(held, held.current_instance())
+
+        state = CheckState(plan, status)
+        state.is_starting = True  # an instance that has moved here soon confirms its health
+        return self._start_checks(plan, lambda: held.ip, state, report, held.instance.service)
+
+    def _start_row_check(self, row: Row, check: OwnCheck, address: str) -> asyncio.Task[None]:
+        stored = check.stored
+        try:
+            plan = check_plans.plan_check(
+                stored.check, address, row.instance.port, stored.caller_address, stored.command
+            )
+        except LocalError as error:  # it names an address that its registration no longer has
+            plan = check_plans.plan_failure(str(error))
+
+        def report(result: Result) -> None:
+            self.step(partial(self.state.table.on_result, check, result))
+
+        state = CheckState(cast("CheckPlan", plan), trusts_first_success=not stored.check.initial_status)
+        return self._start_checks(cast("CheckPlan", plan), lambda: row.instance.ip, state, report, row.instance.service)
+
+    def _start_checks(
+        self,
+        plan: CheckPlan,
+        read_ip: Callable[[], str],
+        state: CheckState,
+        report: Callable[[Result], None],
+        service: str,
+    ) -> asyncio.Task[None]:
+        background = self._driver.background
         failed = partial(background.report_failure, "checking services", service=service)
-        changed = partial(self._on_check_changed, held, verdict)
-        checking = partial(checks.run_checks, plan, lambda: probe(held.ip), verdict, changed, self._limiter, failed)
-        self._checks[held] = held.check, background.run("checking services", checking, service=service)
+        checking = partial(checks.run_checks, plan, lambda: plan.probe(read_ip()), state, report, self._limiter, failed)
+        return background.run("checking services", checking, service=service)
 
-    def _on_check_changed(self, held: LocalInstance, verdict: CheckState) -> None:
-        """Publish and log a change in an instance's health."""
-        self._step(partial(self._state.on_health, held, Health(verdict.healthy, verdict.cause)))
-        self._log_health(held)
-
-    def _log_health(self, held: LocalInstance) -> None:
-        found = held.current_instance()
-        facts = {"service": found.service, "address": addresses.join(found.address, found.port)}
+    def _log_health(self, owner: LocalInstance | str, found: discovery_pb2.Instance) -> None:
         if found.health == instances.UNHEALTHY:
-            if held not in self._failing:
-                self._log.warning("a service is unhealthy", **facts, cause=found.cause)
-            self._failing.add(held)
+            if owner not in self._failing and owner == "":
+                self._log.warning("a check of the machine is critical", cause=found.cause)
+            elif owner not in self._failing:
+                self._log.warning("a service is unhealthy", **_describe(found), cause=found.cause)
+            self._failing.add(owner)
             return
-        if found.health == instances.HEALTHY and held in self._failing:
-            self._log.info("a service is healthy again", **facts)
-        self._failing.discard(held)
+        if found.health == instances.HEALTHY and owner in self._failing and owner == "":
+            self._log.info("no check of the machine is critical any more")
+        elif found.health == instances.HEALTHY and owner in self._failing:
+            self._log.info("a service is healthy again", **_describe(found))
+        self._failing.discard(owner)
+
+
+def _describe(instance: discovery_pb2.Instance) -> dict[str, str]:
+    return {"service": instance.service, "address": addresses.join(instance.address, instance.port)}

@@ -3,50 +3,50 @@
 from collections.abc import Iterator
 from heapq import merge
 
+from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.core.replica.store import Store
-from gossip_grpc.core.view import MembershipView
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import instances
-
-_Item = tuple[str, discovery_pb2.Instance]
-
-
-def iter_with_unreachable(
-    store: Store, membership: MembershipView, service: str, last: str | None, now: float
-) -> Iterator[_Item]:
-    """Like `instances.iter_instances`, but with the foreign instances, and with the hidden ones of lost sites."""
-    hidden = _find_unreachable(store, membership, service, now)
-    return merge(
-        instances.iter_instances(store, service, last, include_foreign=True),
-        (_mark_unreachable(cursor, *hidden[cursor]) for cursor in sorted(hidden) if last is None or cursor > last),
-        key=lambda item: item[0],
-    )
+from gossip_grpc.node.discovery import instances, listing
+from gossip_grpc.node.discovery.catalog import Catalog
+from gossip_grpc.node.discovery.entries import ClaimedEntry
+from gossip_grpc.node.discovery.folding import Folded, Listed
 
 
-def _find_unreachable(
-    store: Store, membership: MembershipView, service: str, now: float
-) -> dict[str, tuple[discovery_pb2.Instance, str]]:
-    """The instances with their sites, by cursor. Branches may share a private address, so each site counts apart."""
-    sites, prefix, found = membership.sites, instances.prefix_of(service), {}
+def iter_with_unreachable(engine: Engine, catalog: Catalog, service: str, last: str | None) -> Iterator[Folded]:
+    """Like `Catalog.iter_folded`, but with the instances of lost sites as unreachable, including hidden ones."""
+    sites, listed = engine.view.membership.sites, catalog.iter_folded(service, last)
     if sites is None or len(sites.connected) == len(sites.members):
-        return {}
-    for record in store.leases.hidden_registers(now, prefix):
-        node_id, name = record.origin.node_id, instances.name_of(record.slot)
-        site, info = sites.site_of(node_id), membership.member_info(node_id)
-        is_lost = info is not None and info.record.origin == record.origin and info.status is not MemberState.LEFT
-        if not is_lost or site in sites.connected or store.leases.is_fenced(record):
-            continue
-        has_moved = not instances.is_foreign(store, record) and instances.find_by_name(store, name) is not None
-        if not has_moved and (instance := instances.instance_of(store, record)) is not None:
-            found[f"{name}{sites.members[site][0]}"] = instance, site
-    return found
+        return listed
+
+    def mark_if_lost(one: Folded) -> Folded:
+        site = sites.site_of(one.instance.node_id)
+        return _mark_unreachable(one, site) if one.is_lost and site not in sites.connected else one
+
+    hidden = {}  # branches may share a private address, so each site counts apart
+    for entry in catalog.iter_entries(service):
+        site = sites.site_of(entry.node_id)
+        if isinstance(entry, ClaimedEntry) and site not in sites.connected and _is_hidden(engine, catalog, entry):
+            cursor = listing.cursor_of(entry.endpoint) + sites.members[site][0]
+            instance = listing.with_zone(engine.store, entry.instance)
+            found = Folded(cursor, instance, [Listed(instances.id_of(instance), entry, instance, ())], is_lost=True)
+            hidden[cursor] = _mark_unreachable(found, site)
+    following = (hidden[cursor] for cursor in sorted(hidden) if last is None or cursor > last)
+    return merge(map(mark_if_lost, listed), following, key=lambda one: one.cursor)
 
 
-def _mark_unreachable(cursor: str, instance: discovery_pb2.Instance, site: str) -> _Item:
+def _is_hidden(engine: Engine, catalog: Catalog, entry: ClaimedEntry) -> bool:
+    """Whether only the loss of its node hides a record."""
+    info = engine.view.membership.member_info(entry.node_id)
+    if info is None or info.record.origin != entry.record.origin or info.status is MemberState.LEFT:
+        return False
+    has_moved = not listing.is_foreign(engine, entry) and catalog.find_instance(entry.endpoint) is not None
+    return not (entry.is_shown or entry.is_copy or has_moved) and bool(catalog.fences.read_stamps(entry))
+
+
+def _mark_unreachable(found: Folded, site: str) -> Folded:
     marked = discovery_pb2.Instance()
-    marked.CopyFrom(instance)
+    marked.CopyFrom(found.instance)
     marked.ClearField("cause_code")
     marked.health = discovery_pb2.INSTANCE_HEALTH_UNREACHABLE
     marked.cause = f"its site {site} is unreachable" if site else "its site is unreachable"
-    return cursor, marked
+    return found._replace(instance=marked)

@@ -15,7 +15,6 @@ from typing import NamedTuple, Protocol
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.liveness.sync_state import SyncStatus
-from gossip_grpc.core.model.changes import RegisterUpdate
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1.common_pb2 import SyncState
@@ -29,12 +28,9 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
 )
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.completeness import POLL_INTERVAL, Completeness, assess_list
-from gossip_grpc.node.discovery.zone_distances import ZoneDistances
+from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
-from gossip_grpc.node.watch.feeds import Feed, Interest
-from gossip_grpc.node.watch.key_log import KeyLog
-from gossip_grpc.node.watch.member_view import MemberEvents
 from gossip_grpc.node.watch.quota import Watchers
 from gossip_grpc.node.watch.wakeups import Wakeups, fan_out_pause
 from gossip_grpc.process.security.access import matches_service
@@ -44,9 +40,6 @@ MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
 
 MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY = 0.003, 5.0
 """Seconds for which a changed `node_id` is held back, for each watcher of the whole node and at most."""
-
-LOG_ENTRIES_PER_INSTANCE = 20
-"""Reading an instance from the store costs about as much as examining this many log entries."""
 
 MAX_CACHED_DELTAS = 8
 
@@ -59,8 +52,6 @@ class WatchedNode(Protocol):
 
     driver: Driver
     engine: Engine
-    keys: KeyLog
-    members: MemberEvents
     watchers: Watchers
 
     def encode_sync_state(self) -> SyncState:
@@ -90,7 +81,7 @@ class _ListVersion:
 
     Attributes:
         urgent_number: the number of the last version that was more than a move between nodes.
-        tracked: the listed and the withheld instances, by the name that `iter_instances` gives. Never modified.
+        tracked: the listed and the withheld instances, by their endpoints. Never modified.
         deltas: the responses that lead here, by the number of the earlier version.
     """
 
@@ -129,23 +120,23 @@ class _ListVersion:
 class _SharedList:
     """Keeps the instances of one selection current, and wakes its watchers."""
 
-    def __init__(self, node: WatchedNode, selection: _Selection, feed: Feed) -> None:
+    def __init__(self, node: WatchedNode, registry: Registry, selection: _Selection) -> None:
         self.watchers = 0
         self.wakeups = Wakeups()
         self._node = node
         self._selection = selection
-        self._feed = feed
-        self._key_position, self._member_position = node.keys.log.number, node.members.log.number
-        self._version = _ListVersion(
-            0, 0, self._load_instances(), node.engine.sync_state.status, self._assess(), selection.include_unhealthy
-        )
+        self._registry = registry
+        self._catalog = registry.catalog
+        tracked, status = self._load_instances(), node.engine.sync_state.status
+        self._position = self._catalog.change_count
+        self._version = _ListVersion(0, 0, tracked, status, self._assess(), selection.include_unhealthy)
         self._announced, self._assessed_at = self._version, node.driver.now()
         self.is_closed = False
         self._task = node.driver.background.run("watching services", self._announce_changes, ends=True)
         self._task.add_done_callback(self._on_task_done)
 
     def close(self) -> None:
-        """Stop following the log."""
+        """Stop following the catalog."""
         if not self.is_closed:
             self._task.cancel()
 
@@ -177,32 +168,29 @@ class _SharedList:
             return matches_service(selection.readable, instance.service) and selection.tags.issubset(instance.tags)
 
         engine, now = self._node.engine, self._node.driver.now()
-        return assess_list(engine, now, selection.service, is_wanted, include_unhealthy=selection.include_unhealthy)
+        return assess_list(
+            engine, self._catalog, now, selection.service, is_wanted, include_unhealthy=selection.include_unhealthy
+        )
 
     def _apply_changes(self, old: dict[str, Instance]) -> tuple[dict[str, Instance], list[str]]:
         """Return the current instances, and the names of those that differ from `old`."""
-        log, member_log = self._node.keys.log, self._node.members.log
-        if (
-            member_log.number != self._member_position  # a member's zone may have changed
-            or not log.can_resume(self._feed, self._key_position)
-            or self._feed.count_after(self._key_position) > LOG_ENTRIES_PER_INSTANCE * len(old)
-        ):
+        if (changed := self._catalog.list_changes(self._position)) is None:
             current = self._load_instances()
             names = old.keys() | current.keys()
         else:
-            names = {instances.name_of(key) for key in log.keys_after(self._feed, self._key_position)}
+            names = {one for one in changed if self._selection.service in ("", instances.service_in(one))}
             current = old.copy() if names else old
             for name in names:
-                instance = instances.find_by_name(self._node.engine.store, name)
+                instance = self._catalog.find_instance(name)
                 if instance is not None and self._is_selected(instance):
                     current[name] = instance
                 else:
                     current.pop(name, None)
-        self._key_position, self._member_position = log.number, member_log.number
+        self._position = self._catalog.change_count
         return current, [name for name in names if not _is_same(old.get(name), current.get(name))]
 
     def _load_instances(self) -> dict[str, Instance]:
-        found = instances.iter_instances(self._node.engine.store, self._selection.service)
+        found = self._catalog.iter_instances(self._selection.service)
         return {name: instance for name, instance in found if self._is_selected(instance)}
 
     def _is_selected(self, instance: Instance) -> bool:
@@ -213,17 +201,17 @@ class _SharedList:
         )
 
     async def _announce_changes(self) -> None:
-        log = self._node.keys.log
-        while not log.closed:
+        registry, service = self._registry, self._selection.service
+        while not registry.is_closed:
             if self.read_version() is self._announced:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(POLL_INTERVAL if self._version.completeness.is_incomplete else None):
-                        await log.waits.wait(self._feed)
+                        await registry.waits.wait(service)
                 continue
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(self._node.watchers.count * MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY)):
-                    while self.read_version().urgent_number == self._announced.urgent_number:
-                        await log.waits.wait(self._feed)
+                    while self.read_version().urgent_number == self._announced.urgent_number and not registry.is_closed:
+                        await registry.waits.wait(service)
             self._announced = self._version
             self.wakeups.wake_all()
             # All watchers of the node count, because many lists may change at once. An instance costs half as much.
@@ -234,9 +222,10 @@ class _SharedList:
 class ServiceWatches:
     """The service watches of one node."""
 
-    def __init__(self, node: WatchedNode, distances: ZoneDistances) -> None:
+    def __init__(self, node: WatchedNode, registry: Registry) -> None:
         self._node = node
-        self._distances = distances
+        self._registry = registry
+        self._distances = registry.distances
         self._lists: dict[_Selection, _SharedList] = {}
         self._whole_lists: dict[_ListVersion, list[DiscoveryServiceWatchResponse]] = {}
         self._whole_bytes = 0
@@ -254,7 +243,7 @@ class ServiceWatches:
         node, salt = self._node, random.getrandbits(32)
         with self._join_list(request, client, readable) as shared:
             sent = None
-            while not (shared.is_closed or node.keys.log.closed or node.engine.leaving):
+            while not (shared.is_closed or self._registry.is_closed or node.engine.leaving):
                 seen, version = shared.wakeups.count, shared.read_version()
                 if not try_reserve_room(self._estimate_update(request, sent, version)):
                     await finish_step()
@@ -272,13 +261,11 @@ class ServiceWatches:
         self, request: DiscoveryServiceWatchRequest, client: str, readable: tuple[str, ...]
     ) -> Iterator[_SharedList]:
         selection = _Selection(
-            request.service, frozenset(request.tags), request.include_unhealthy, request.zone, readable
+            request.service.lower(), frozenset(request.tags), request.include_unhealthy, request.zone, readable
         )
-        interest = Interest(RegisterUpdate, (instances.prefix_of(request.service),))
-        with self._node.keys.track_watcher(client, interest) as feed:
-            self._node.keys.refresh(if_store_changed=True)
+        with self._node.watchers.admit(client):
             if (shared := self._lists.get(selection)) is None:
-                shared = self._lists[selection] = _SharedList(self._node, selection, feed)
+                shared = self._lists[selection] = _SharedList(self._node, self._registry, selection)
             shared.watchers += 1
             try:
                 yield shared
@@ -341,7 +328,8 @@ class ServiceWatches:
                 removed=[
                     new.withheld.get(name) or self._as_removed(name, one)
                     for name, one in old.instances.items()
-                    if name not in new.instances
+                    # Clients tell instances apart by the spelling of their service.
+                    if name not in new.instances or new.instances[name].service != one.service
                 ],
                 zone_ranks=self._rank_zones(new, own_zone),
                 sync=self._node.encode_sync_state(),
@@ -355,23 +343,28 @@ class ServiceWatches:
 
     def _as_removed(self, name: str, listed: Instance) -> Instance:
         """Return an instance that has left a list. Its cause tells a withdrawal from the effects of a restart."""
-        current = instances.find_by_name(self._node.engine.store, name)
+        current = self._registry.catalog.find_instance(name)
         if current is not None and current.cause_code == instances.UNVERIFIED:
             return current
         removed = Instance()
         removed.CopyFrom(listed)
-        has_vanished = current is None and not listed.HasField("hold") and self._has_vanished_with_node(listed)
+        has_vanished = current is None and not listed.HasField("hold") and self._has_vanished_with_node(name, listed)
         removed.cause_code = INSTANCE_CAUSE_VANISHED if has_vanished else INSTANCE_CAUSE_WITHDRAWN
         return removed
 
-    def _has_vanished_with_node(self, listed: Instance) -> bool:
+    def _has_vanished_with_node(self, endpoint: str, listed: Instance) -> bool:
         """Whether an instance is gone although nobody has deleted it, and its node is down or has restarted."""
-        store = self._node.engine.store
-        record = store.get(Kind.REGISTER, instances.key_of(listed, listed.node_id))
-        if record is not None and (not record.is_lease or store.leases.is_fenced(record)):
-            return False
+        catalog, store = self._registry.catalog, self._node.engine.store
+        found = [one for one in catalog.list_entries(endpoint) if one.node_id == listed.node_id]
+        if listed.is_external or not found:
+            record = store.get(Kind.REGISTER, instances.key_of(listed, listed.node_id))
+            return record is None and not (listed.is_external or listed.is_permanent)
         member = store.members().get(listed.node_id)
-        return record is None or member is None or member.origin != record.origin or listed.node_id in store.leases.down
+        is_lost = any(one.is_lost for one in catalog.list_folded(endpoint)) or listed.node_id in store.leases.down
+        return any(
+            catalog.fences.read_stamps(one) and (is_lost or member is None or member.origin != one.record.origin)
+            for one in found
+        )
 
     def _rank_zones(self, version: _ListVersion, own_zone: str) -> dict[str, int]:
         by_zone = {instance.zone: instance for instance in version.instances.values()}

@@ -42,6 +42,7 @@ from gossip_grpc.node.storage.disk_errors import (
     unreadable_error,
 )
 from gossip_grpc.node.storage.live_rows import copy_rows, without_superseded_value
+from gossip_grpc.node.storage.local_rows import drop_local_rows
 from gossip_grpc.node.storage.log_marker import COPIED_SCHEMA_VERSION, remove_log_marker
 from gossip_grpc.node.storage.origin_table import OriginTable
 from gossip_grpc.node.storage.record_rows import insert_records
@@ -238,6 +239,8 @@ def _assign_owner(database: Path, node_id: str | None, cluster: str | None) -> H
         head = original._replace(
             node_id=node_id or original.node_id, cluster=cluster or original.cluster, restored=True
         )
+        if (head.node_id, head.cluster) != (original.node_id, original.cluster):
+            drop_local_rows(connection)
         if head.cluster != original.cluster:
             schema.forget_members(connection)
             # Instances, their maintenance and locks belong to the old cluster's machines.
@@ -331,7 +334,7 @@ def estimate_live_bytes(directory: Path) -> int:
         return 0
     set_keys: set[str] = set()
     with _open_snapshot(database) as connection:
-        usage = Usage(schema.read_head(connection).node_id, ShareTables(ChangeLog()), set_keys)
+        usage = Usage(ShareTables(ChangeLog()), set_keys)
         rows = row_codec.read_records(
             connection, OriginTable(connection), ClockOffsets(), "WHERE window_length IS NULL"
         )

@@ -44,6 +44,7 @@ from gossip_grpc.node.storage.checkpoints import Checkpoints
 from gossip_grpc.node.storage.confirmations import read_confirmations, write_confirmations
 from gossip_grpc.node.storage.data_directory import Directory
 from gossip_grpc.node.storage.group_commit import GroupCommit
+from gossip_grpc.node.storage.local_rows import read_local_rows, write_local_rows
 from gossip_grpc.node.storage.log_marker import mark_in_use, remove_log_marker, write_log_marker
 from gossip_grpc.node.storage.origin_table import OriginTable
 from gossip_grpc.node.storage.promises import add_promise, read_promise, write_held_records
@@ -145,13 +146,14 @@ class Commit:
         self.voters: Voters = ()
         self.promise = Promise()
         self.received_events: Mapping[Origin, Ranges] | None = None
+        self.local_rows: dict[str, bytes | None] = {}
         self.ticket = 0
         self.due = math.inf  # the monotonic time at which the transaction starts
         self.first_sequence = 0
         self.is_paced = False
 
     def __len__(self) -> int:
-        return len(self.stored) + len(self.removed) + len(self.origins) + self.bulk_rows
+        return len(self.stored) + len(self.removed) + len(self.origins) + self.bulk_rows + len(self.local_rows)
 
     def add(self, changes: DiskChanges, wall_offset: float, ticket: int) -> None:
         if not self.ticket:
@@ -164,6 +166,7 @@ class Commit:
         stored.update(added)
         removed.difference_update(added)
         self.origins.update(changes.origins)
+        self.local_rows.update(changes.local_rows)
         self.shares += changes.shares
         self.bulk_rows += count_rows(changes.shares)
         for run in changes.runs:
@@ -203,6 +206,7 @@ class Commit:
         self.removed.difference_update(later.stored)
         self.stored.update(later.stored)
         self.origins.update(later.origins)
+        self.local_rows.update(later.local_rows)
         self.shares += later.shares
         self.runs += later.runs
         self.bulk_rows += later.bulk_rows
@@ -246,6 +250,8 @@ class Storage:
         """The voters on the disk."""
         self.promise = Promise()
         """The promise that was on the disk when it was opened."""
+        self.local_rows: dict[str, bytes] = {}
+        """The rows of `Store.local_rows` that were on the disk when it was opened."""
         self._held_records: tuple[Record, ...] | None = None  # as last committed by this run
         self._last_origins: Mapping[Origin, OriginState] = {}  # of the last commit
         self.confirmations = self._saved_confirmations = ""
@@ -299,6 +305,7 @@ class Storage:
             head = schema.read_head(connection)
             self.voters, self.promise = read_voters(connection, head), read_promise(connection, head)
             self.confirmations = self._saved_confirmations = read_confirmations(connection)
+            self.local_rows = read_local_rows(connection)
             # A backup may come from another node.
             self.received_events = {} if head.restored else read_received_events(connection)
             origins = OriginTable(connection)
@@ -678,6 +685,8 @@ class Storage:
                 write_held_records(connection, held)
             if batch.voters and batch.voters != self.voters:
                 write_voters(connection, batch.voters)
+            if batch.local_rows:
+                write_local_rows(connection, batch.local_rows)
             if confirmations != self._saved_confirmations:
                 write_confirmations(connection, confirmations)
             received = self.received_events if batch.received_events is None else batch.received_events

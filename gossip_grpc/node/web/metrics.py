@@ -32,7 +32,6 @@ from gossip_grpc.core.conditions.owners import OWNER
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.node.discovery.maintenance import read_orders
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.server.diagnostics.absent import list_down_voters
 from gossip_grpc.node.server.methods import MethodTable
@@ -329,7 +328,7 @@ class _NodeCollector:
         )
         store, is_secured = self._node.engine.store, self._is_secured()
         # Equal addresses on several machines have the same labels, and a series must be unique. The oldest one counts.
-        found = (order.stored.maintenance for _, order in sorted(read_orders(store).by_key.items()))
+        found = (one for _, one in self._registry.state.list_maintenance())
         latest_first = sorted(islice(found, MAX_LABELLED_SERIES), key=lambda one: -one.start_time.ToMilliseconds())
         for (*_, reason), one in {
             (one.service, one.address, one.port, one.node_id, "" if is_secured else one.reason): one

@@ -48,9 +48,11 @@ class CommandRun(threading.Thread):
         environ: the environment; None for the one that this process has received.
         stdin: the command's input.
         max_output: capture standard output, and fail if it exceeds this many bytes. 0 captures nothing.
+        captures_errors: whether to capture standard error with it.
 
     Attributes:
         code: resolves to the exit code.
+        output: what was captured, once `code` has resolved.
     """
 
     def __init__(
@@ -61,6 +63,7 @@ class CommandRun(threading.Thread):
         environ: Mapping[str, str] | None = None,
         stdin: bytes = b"",
         max_output: int = 0,
+        captures_errors: bool = False,
     ) -> None:
         super().__init__(daemon=True)
         self.code: Future[int] = Future()
@@ -70,7 +73,8 @@ class CommandRun(threading.Thread):
         self._input = stdin
         self._max_output = max_output
         self._output_target = subprocess.PIPE if max_output else subprocess.DEVNULL if is_silent else None
-        self._output = b""
+        self._error_target = subprocess.STDOUT if captures_errors else None
+        self.output = b""
         self._process: subprocess.Popen[bytes] | None = None
         self._has_begun = self._is_killed = self._is_terminated = False
         self._termination = threading.Lock()  # taken for good by the thread that sends SIGTERM
@@ -84,7 +88,7 @@ class CommandRun(threading.Thread):
         try:
             stdin = subprocess.PIPE if self._input else subprocess.DEVNULL
             process = children.start_in_group(
-                self._arguments, stdin=stdin, stdout=self._output_target, env=self._environ
+                self._arguments, stdin=stdin, stdout=self._output_target, stderr=self._error_target, env=self._environ
             )
             self._process = process
             if self._is_killed:
@@ -98,7 +102,7 @@ class CommandRun(threading.Thread):
                 self._write_input(process.stdin)
             if process.stdout is not None:
                 with process.stdout as output:
-                    self._output = output.read(self._max_output + 1)
+                    self.output = output.read(self._max_output + 1)
                     while output.read(self._max_output):  # a closed pipe would abort the command halfway
                         pass
             self.code.set_result(children.wait_for_exit(process))
@@ -135,11 +139,11 @@ class CommandRun(threading.Thread):
         finally:
             if not self.code.done():
                 stop_commands([self])
-        if len(self._output) > self._max_output:
+        if len(self.output) > self._max_output:
             raise CommandError(f"{name} printed more than {self._max_output:,} bytes, and exited with code {code}")
-        output: str | bytes = self._output
+        output: str | bytes = self.output
         with suppress(UnicodeDecodeError):
-            output = self._output.decode()
+            output = self.output.decode()
         if code:
             raise CommandError(f"{name} exited with code {code}", output)
         return output

@@ -88,8 +88,8 @@ def matches_prefix(prefixes: Sequence[str], key: str) -> bool:
 
 
 def matches_service(prefixes: Sequence[str], name: str) -> bool:
-    """Whether a service is one of those that the sorted prefixes permit."""
-    return matches_prefix(prefixes, name + END_OF_NAME)
+    """Whether a service is one of those that the sorted prefixes permit. Its case does not matter."""
+    return matches_prefix(prefixes, name.lower() + END_OF_NAME)
 
 
 def prefixes_under(prefixes: Sequence[str], start: str) -> Sequence[str]:
@@ -257,7 +257,7 @@ def parse_grant(kind: str, text: str) -> str:
     if not text:
         raise ValueError(f"an empty name or prefix grants nothing; give one, or {WILDCARD!r} for all names")
     if kind == Data.SERVICE:
-        return text.removesuffix(WILDCARD) if text.endswith(WILDCARD) else text + END_OF_NAME
+        return (text.removesuffix(WILDCARD) if text.endswith(WILDCARD) else text + END_OF_NAME).lower()
     return "" if text == WILDCARD else text
 
 
@@ -265,8 +265,10 @@ def describe_pattern(kind: str, text: str) -> str:
     """Return a warning if an item looks like a pattern, a list or a variable; otherwise an empty string."""
     prefix = parse_grant(kind, text)
     if kind == Data.SERVICE:
-        is_valid = re.fullmatch("[a-z0-9-]*", prefix.removesuffix(END_OF_NAME))
-        return "" if is_valid else f"{text!r} allows no service, because service names have only a-z, 0-9 and -"
+        is_valid = re.fullmatch("[a-z0-9_.:-]*", prefix.removesuffix(END_OF_NAME))
+        return (
+            "" if is_valid else f"{text!r} allows no service, because service names have only letters, digits and _.:-"
+        )
     if found := re.search(r"\*|^\^|(?<![^./])[>#+]$", prefix):  # also the wildcards of NATS and MQTT
         return f"a prefix is not a pattern, so the {found[0]} in {prefix!r} matches only itself"
     if re.search(r"\$\{|\{\{", prefix):

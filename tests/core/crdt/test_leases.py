@@ -1,19 +1,16 @@
 """Leases: when a value with a TTL or a node is visible, and that no older value returns after it ends."""
 
-import itertools
 import math
 
 import pytest
 
 from gossip_grpc.core.crdt import leases as module
-from gossip_grpc.core.crdt.failover_grace import FAILOVER_GRACE, MAINTENANCE_PREFIX, key_of_fence
 from gossip_grpc.core.crdt.leases import is_over, lease_of
 from gossip_grpc.core.model.changes import RegisterUpdate, UpdateCause
 from gossip_grpc.core.model.records import Dot, Kind, Lease, Member, Origin, Record
 from gossip_grpc.core.model.version_vector import Coverage
 from gossip_grpc.core.replica.digests import Delta, Digest
 from gossip_grpc.core.replica.store import Store
-from tests.core.conditions.scenarios import play
 from tests.core.crdt.shadow import Shadow
 from tests.core.replica.test_store import DAY, aging, check, graves, pull, put, value
 from tests.support.samples import A, B, C, lease, member, register
@@ -291,156 +288,6 @@ def test_node_bound_values_are_hidden_while_their_node_is_dead_or_has_left() -> 
         ("x", "HIDDEN"), ("y", "HIDDEN"), ("x", "SHOWN"), ("y", "SHOWN"), ("z", "SHOWN"),
     ]  # fmt: skip
     store.leases.set_down("nobody", 3.0, down=True)
-    check(store)
-
-
-def test_service_instances_have_a_grace_period_after_their_node_goes_down() -> None:
-    store = store_of(A, B)
-    store.merge([lease("\0web", "v", B, 2, node_bound=True), lease("x", "v", B, 3, node_bound=True)], 0.0)
-    store.leases.set_down("b", 1.0, down=True, lately=True)
-    store.merge([lease("\0api", "v", B, 4, node_bound=True)], 1.5)
-    assert list(store.registers.keys.after()) == ["\0api", "\0web"]
-    assert store.leases.deadline() == 1.0 + FAILOVER_GRACE
-    store.expire(0.9 + FAILOVER_GRACE)
-    assert list(store.registers.keys.after()) == ["\0api", "\0web"]
-    store.expire(1.0 + FAILOVER_GRACE)
-    assert (list(store.registers.keys.after()), store.leases.deadline()) == ([], math.inf)
-    store.leases.set_down("b", 5.0, down=False)
-    store.leases.set_down("b", 6.0, down=True, lately=True)
-    store.leases.set_down("b", 6.5, down=False)
-    store.expire(9.0)
-    assert list(store.registers.keys.after()) == ["\0api", "\0web", "x"]
-    check(store)
-
-
-def test_service_instances_have_a_grace_period_after_their_node_changes_generation() -> None:
-    store = store_of(A, B)
-    store.merge([lease("\0web", "v", B, 2, node_bound=True), lease("x", "v", B, 3, node_bound=True)], 0.0)
-    store.merge([member(B2)], 1.0)
-    store.merge([lease("\0late", "v", B, 4, node_bound=True)], 1.5)
-    assert (list(store.registers.keys.after()), state(store, "x")) == (["\0web"], AGES)
-    store.expire(0.9 + FAILOVER_GRACE)
-    assert state(store, "\0web") == SHOWN
-    store.expire(1.0 + FAILOVER_GRACE)
-    assert (list(store.registers.keys.after()), state(store, "\0web")) == ([], AGES)
-    check(store)
-
-
-def test_the_only_instance_of_a_node_has_a_grace_period_even_if_it_arrives_after_the_leave() -> None:
-    store = store_of(A, B)
-    store.leases.set_down("b", 0.0, down=True, lately=True)
-    store.merge([lease("\0web", "v", B, 2, node_bound=True)], 0.5)
-    assert (visible_at(store, 0.9), visible_at(store, FAILOVER_GRACE)) == (["web"], [])
-
-
-def test_the_grace_period_is_longer_at_an_overloaded_node() -> None:
-    world = play("cluster 2", 1.0)
-    engine, now = world.hosts["n1"].engine, world.hosts["n1"].store.now
-    store = engine.store
-    store.merge([lease("\0web", "v", store.members()["n2"].origin, 99, node_bound=True)], now)
-    store.leases.set_down("n2", now, down=True, lately=True)
-    for _ in range(2):
-        engine.failure_detection.health.lag.record_lag(0.1, now)
-    assert (visible_at(store, now + 3.0), store.leases.deadline()) == (["web"], pytest.approx(now + 3.4))
-    assert visible_at(store, store.leases.deadline()) == []
-
-
-def test_the_grace_period_grows_with_the_instances_and_restarts_as_they_fail_over() -> None:
-    store = store_of(A, B, C)
-    store.merge([lease(f"\0web/{n}/b", "v", B, 2 + n, node_bound=True) for n in range(801)], 0.0)
-    store.leases.set_down("b", 0.0, down=True, lately=True)
-    assert store.leases.deadline() == 9.0
-    for sequence, now in enumerate((8.0, 12.0), 2):  # an instance counts once
-        store.merge([lease("\0web/0/c", "v", C, sequence, node_bound=True)], now)
-        assert store.leases.deadline() == pytest.approx(16.99)
-    store.expire(17.0)
-    assert list(store.registers.keys.after()) == ["\0web/0/c"]
-
-
-def store_with_instances():
-    """Node b has an instance on its own machine, and one on another machine with a grace of 30 s."""
-    store = store_of(A, B, C)
-    store.leases.grace.minimum_of = lambda record: 30.0 if "remote" in record.slot else 0.0
-    store.merge([lease(f"\0{name}/b", "v", B, n, node_bound=True) for n, name in ((2, "local"), (3, "remote"))], 0.0)
-    return store
-
-
-def visible_at(store, now):
-    store.expire(now)
-    return [key[1:] for key in store.registers.keys.after()]
-
-
-def test_only_an_instance_on_another_machine_gets_the_long_grace_period():
-    store = store_with_instances()
-    store.leases.set_down("b", 0.0, down=True, lately=True)
-    assert visible_at(store, 1.1) == visible_at(store, 29.9) == ["remote/b"]
-    assert visible_at(store, 30.0) == []
-    store.merge([lease("\0remote2/b", "v", B, 4, node_bound=True)], 31.0)
-    assert visible_at(store, 31.0) == []
-
-
-@pytest.mark.parametrize("order", list(itertools.permutations(range(3))))
-def test_a_fence_hides_an_instance_even_in_its_grace_period(order):
-    store = store_of(A, B, C)
-    store.merge([lease("\0other/b", "v", B, 3, node_bound=True)], 0.0)
-    store.leases.set_down("b", 0.0, down=True, lately=True)
-    steps = [
-        lambda: store.merge([lease("\0web/b", "v", B, 2, node_bound=True)], 0.0),
-        lambda: store.merge([lease(key_of_fence("\0web/b", "c"), "v", C, 2, node_bound=True)], 0.0),
-        lambda: store.leases.set_fence_rule(lambda record: bool(store.leases.find_fences(record.slot)), 0.0),
-    ]
-    for index in order:
-        steps[index]()
-    assert [key for key in visible_at(store, 0.5) if not key.startswith("fence")] == ["other/b"]
-
-
-def test_a_change_of_maintenance_resets_the_readers_caches_and_can_wake_watchers():
-    store = store_with_instances()
-    store.merge([lease(f"{MAINTENANCE_PREFIX}node/unread", "v", C, 3, node_bound=True)], 0.0)
-    store.leases.service_stamps["\0service/web/"], changed = object(), []
-    store.leases.on_order_change = changed.append
-    store.merge([lease(f"{MAINTENANCE_PREFIX}node/b", "v", C, 2, node_bound=True)], 0.0)
-    assert (store.leases.service_stamps, changed) == ({}, [f"{MAINTENANCE_PREFIX}node/b"])
-    store.changes.set_watched(on=True)
-    for key in "\0local/b", "\0absent/b":
-        store.registers.touch(key)
-    assert [update.key for update in store.changes.take_updates()] == ["\0local/b"]
-
-
-def test_an_instance_from_before_a_restart_does_not_return_with_its_node():
-    store = store_with_instances()
-    store.leases.is_from_earlier_run = lambda record: record.sequence == 2
-    for down in True, False:
-        store.leases.set_down("b", 0.0, down=down)
-    assert visible_at(store, 0.0) == ["remote/b"]
-
-
-def test_the_index_of_fences_shrinks_with_them():
-    store = store_of(A, B, C)
-    keys = [key_of_fence("\0web/b", writer) for writer in "bc"]
-    store.merge([lease(key, "v", origin, 2, node_bound=True) for key, origin in zip(keys, (B, C), strict=True)], 0.0)
-    for key in keys:
-        assert store.leases.has_fence("\0web/b")
-        store.write(Kind.REGISTER, key, None, 0.0)
-    assert not store.leases.has_fence("\0web/b")
-
-
-def test_a_node_in_a_crash_loop_does_not_prolong_the_grace_period():
-    store = store_with_instances()
-    store.merge([member(B2)], 0.0)
-    store.merge([lease("\0local/b", "v", B2, 9, node_bound=True)], 0.5)
-    store.leases.set_down("b", 20.0, down=True, lately=True)
-    assert visible_at(store, 29.9) == ["remote/b"]
-    assert visible_at(store, 30.0) == []
-
-
-def test_hidden_instances_do_not_reappear_with_a_new_generation() -> None:
-    store = store_of(A, B)
-    store.merge([lease("\0web", "v", B, 2, node_bound=True)], 0.0)
-    store.leases.set_down("b", 1.0, down=True)
-    store.merge([member(B2)], 2.0)
-    store.leases.set_down("b", 2.0, down=False)
-    assert (list(store.registers.keys.after()), state(store, "\0web")) == ([], AGES)
     check(store)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
+from gossip_grpc.core.model.fence_keys import FENCE_PREFIX
 from gossip_grpc.core.model.limits import LOCK_PREFIX, LOCK_RESERVE, Limits
 from gossip_grpc.core.replica.capacity import BYTE_RESERVES, ProcessMemory
 from gossip_grpc.core.replica.usage import DataType

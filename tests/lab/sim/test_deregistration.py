@@ -6,9 +6,13 @@ from gossip_grpc.core.model.records import Kind
 from gossip_grpc.core.replica import deltas
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
-from gossip_grpc.node.discovery.instances import HEALTHY, iter_instances
+from gossip_grpc.node.discovery.instances import HEALTHY
 
 RETURNS_AT, ENDS_AT = 800, 850
+
+
+def iter_instances(world, name):
+    return world.services.registries[name].state.catalog.iter_instances("db")
 
 
 @pytest.mark.parametrize(
@@ -23,11 +27,11 @@ def test_an_instance_without_an_open_call_stays_deregistered(registration, fault
     lines = "cluster 3", f"at 5s {registration}", f"at 10s {fault}", "at 15s deregister n1 db"
     world = Simulation(parse("\n".join([*lines, f"at {RETURNS_AT}s {repair}", f"end {ENDS_AT}s"])), 0)
     world.run_until(9)
-    assert list(iter_instances(world.hosts["n1"].store, "db"))
+    assert list(iter_instances(world, "n1"))
     for second in range(RETURNS_AT, ENDS_AT):
         world.run_until(second)
-        assert not list(iter_instances(world.hosts["n1"].store, "db")), second
-    assert not list(iter_instances(world.hosts["n3"].store, "db"))
+        assert not list(iter_instances(world, "n1")), second
+    assert not list(iter_instances(world, "n3"))
 
 
 @pytest.mark.parametrize("stop", ["leave", "crash"])
@@ -37,7 +41,7 @@ def test_an_instance_with_a_ttl_survives_the_restart_of_a_reaped_node(stop):
     world = Simulation(parse("\n".join([*lines, *purge, "at 70s restart n3", "end 180s"])), 0)
     for second, count in (69, 0), (90, 1), (165, 1), (175, 0):
         world.run_until(second)
-        assert len(list(iter_instances(world.hosts["n1"].store, "db"))) == count, second
+        assert len(list(iter_instances(world, "n1"))) == count, second
 
 
 def test_an_instance_that_the_first_sync_has_dropped_does_not_return_without_a_holder(monkeypatch):
@@ -46,7 +50,7 @@ def test_an_instance_that_the_first_sync_has_dropped_does_not_return_without_a_h
     purge = "at 12s n1 put a b", "at 13s n1 delete a"
     world = Simulation(parse("\n".join([*lines, *purge, "at 70s restart n3", "end 180s"])), 0)
     world.run_until(179)
-    assert not [name for name, host in world.hosts.items() if list(iter_instances(host.store, "db"))]
+    assert not [name for name in world.hosts if list(iter_instances(world, name))]
 
 
 def test_a_value_that_has_expired_while_its_node_was_down_is_not_written_again():
@@ -64,8 +68,8 @@ def test_a_restored_instance_that_awaits_its_renewal_hides_no_healthy_registrati
     purge = "at 12s n1 put a b", "at 13s n1 delete a"
     world = Simulation(parse("\n".join([*lines, *purge, "at 400s restart n3", "end 430s"])), 0)
     world.run_until(420)
-    for host in world.hosts.values():
-        assert [(one.node_id, one.health) for _, one in iter_instances(host.store, "db")] == [("n1", HEALTHY)]
+    for name in world.hosts:
+        assert [(one.node_id, one.health) for _, one in iter_instances(world, name)] == [("n1", HEALTHY)]
 
 
 @pytest.mark.parametrize("failure", ["crash", "leave"])
@@ -75,11 +79,11 @@ def test_a_restored_instance_that_awaits_its_renewal_hides_no_newer_one_in_its_g
     world = Simulation(parse("\n".join([*lines, *later])), 0)
     for second in range(64, 95):
         world.run_until(second)
-        assert [one.health for _, one in iter_instances(world.hosts["n2"].store, "db")] == [HEALTHY], second
+        assert [one.health for _, one in iter_instances(world, "n2")] == [HEALTHY], second
 
 
 def test_a_restored_instance_that_is_never_renewed_ends_the_record_from_which_it_had_moved():
     moves = "at 2s renew n3 db 300s", "at 5s leave n3 disk", "at 7s renew n1 db 10s", "at 9s leave n1 disk"
     world = Simulation(parse("\n".join(["cluster 3", *moves, "at 30s restart n1", "at 60s restart n3", "end 80s"])), 0)
     world.run_until(70)
-    assert not [name for name, host in world.hosts.items() if list(iter_instances(host.store, "db"))]
+    assert not [name for name in world.hosts if list(iter_instances(world, name))]

@@ -207,7 +207,7 @@ async def test_a_node_sends_the_cause_code_whichever_release_wrote_the_record(no
     instance.MergeFrom(discovery_pb2.Instance(**stored))
     key = instances.key_of(instance, node.config.node_id)
     node.driver.step(lambda now: node.engine.writes.put(key, instance.SerializeToString(), now, node_bound=True))
-    found = instances.instance_at(node.engine.store, key)
+    found = node.registry.catalog.find_entry(key).instance
     assert (found.cause, found.cause_code) == (instance.cause, instances.UNVERIFIED if is_unverified else 0)
 
 
@@ -215,7 +215,7 @@ async def test_the_record_of_an_unchecked_instance_has_the_code_and_the_text(nod
     with socket.create_server(("127.0.0.1", 0)) as silent:  # its check never gets a response
         instance = await node.renew("web", silent.getsockname()[1], check=Check("http://", timeout=60))
         record = node.engine.store.registers.get(instances.key_of(instance, instance.node_id))
-    stored = instances.stored_instance(record)
+    stored = instances.parse_instance(record.lease.value)
     assert (stored.cause, stored.cause_code) == ("not checked yet", instances.UNVERIFIED)
 
 

@@ -13,7 +13,6 @@ from collections.abc import AsyncIterator, Callable
 from concurrent.futures import ThreadPoolExecutor
 from contextlib import AsyncExitStack, aclosing, asynccontextmanager, suppress
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
 
 import grpc
@@ -36,13 +35,13 @@ from gossip_grpc import (
 )
 from gossip_grpc.client import Check, Instance
 from gossip_grpc.common import input_files
+from gossip_grpc.common.instance_lists import UNCHECKED
 from gossip_grpc.core.model.records import Record
 from gossip_grpc.core.writing.writes import Writes
 from gossip_grpc.errors import LocalError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2_grpc import DiscoveryServiceStub
-from gossip_grpc.node.discovery import checks, definitions, instances
-from gossip_grpc.node.discovery.checks import UNCHECKED, CheckState
+from gossip_grpc.node.discovery import check_plans, checks, instances, probes, services_file
 from gossip_grpc.node.peers.pings import PingResult
 from tests.node.discovery.test_dns import ask as ask_dns
 from tests.node.discovery.test_dns import query
@@ -60,6 +59,10 @@ async def pair(**more: Any) -> AsyncIterator[tuple[Node, Node]]:
     async with Node(config("a", **more)) as a, Node(config("b", join=(a.peer_address,), zone="far")) as b:
         await settle(a, b)
         yield a, b
+
+
+def command_probe(arguments):
+    return probes.build_command_probe(arguments, has_warnings=False)
 
 
 async def seen(node: Any, service: str, wanted: Callable[[list[Instance]], bool]) -> list[Instance]:
@@ -374,14 +377,15 @@ async def test_keys_of_clients_and_instances_are_kept_apart(node: Node) -> None:
     assert [entry async for entry in node.kv.list(instances.PREFIX)] == []
 
 
-HOSTILE = ["", "-web", "web-", "Web", "a.b", "web\n", "web;ls", "$(ls)", "ü", "a" * 64, "*", "web/..", "\0"]
+HOSTILE = ["-web", ".web", "a b", "web\n", "web;ls", "$(ls)", "ü", "a" * 256, "*", "web/..", "\0"]
 
 
 @pytest.mark.parametrize("name", HOSTILE)
-async def test_a_service_name_must_be_a_dns_label(node: Node, name: str) -> None:
-    for refused in (node.renew(name, 80), node.resolve(name)):
-        with pytest.raises(InvalidArgumentError, match=r"expected 1 to 63 characters of a-z, 0-9 and -"):
-            await refused
+async def test_a_service_name_must_be_safe_in_a_template_and_any_other_has_no_instances(node: Node, name: str) -> None:
+    await node.renew("web", 80)
+    with pytest.raises(InvalidArgumentError, match="expected 1 to 255 letters, digits and"):
+        await node.renew(name, 80)
+    assert not await node.resolve(name)
 
 
 @pytest.mark.parametrize(
@@ -390,7 +394,6 @@ async def test_a_service_name_must_be_a_dns_label(node: Node, name: str) -> None
         ({"tags": [""]}, r"tags\[0\] is ''; expected printable text"),
         ({"tags": ["ok", "a\n"]}, r"tags\[1\]"),
         ({"tags": ["é" * 4_097]}, "tags has 8,194 bytes"),
-        ({"tags": [str(number) for number in range(65)]}, "tags has 65 tags; at most 64 are allowed"),
         ({"id": "x" * 257}, "up to 256 printable characters"),
         ({"weight": 0}, "weight is 0; expected 1 to 100000"),
         ({"weight": 100_001}, "expected 1 to 100000"),
@@ -411,7 +414,7 @@ async def test_a_service_name_must_be_a_dns_label(node: Node, name: str) -> None
         ({"check": "ftp://"}, "expected tcp://, http://, https:// or grpc://"),
         ({"check": "http://0.0.0.0/latest"}, "checks only the instance's own address"),
         ({"check": "http://[::1"}, "expected a URL"),
-        ({"check": Check("tcp://", interval=0.01)}, r"check.interval is 0.01 s; expected 0.1 to 3600 s"),
+        ({"check": Check("tcp://", interval=0.01)}, r"check.interval is 0.01 s; expected 0.1 to 86400 s"),
         ({"check": Check("tcp://", failures=101)}, "check.failures is 101; at most 100 are allowed"),
     ],
 )
@@ -446,13 +449,12 @@ async def test_a_tag_that_no_instance_can_have_is_rejected_and_not_just_not_foun
     ],
 )
 async def test_invalid_records_from_another_node_are_ignored(node: Node, change: dict[str, Any]) -> None:
-    store = node.engine.store
     good = discovery_pb2.Instance(service="web", address="10.0.0.1", port=80, health=instances.HEALTHY)
     key = instances.key_of(good, "a")
 
     def put(value: bytes | str) -> list[str]:
         node.driver.step(lambda now: node.engine.writes.put(key, value, now, node_bound=True))
-        return [str(instance.service) for _, instance in instances.iter_instances(store)]
+        return [str(instance.service) for _, instance in node.registry.catalog.iter_instances()]
 
     assert put(good.SerializeToString()) == ["web"]
     bad = discovery_pb2.Instance(service="web", address="10.0.0.1", port=80, health=instances.HEALTHY)
@@ -506,7 +508,7 @@ async def test_a_failed_write_is_retried(monkeypatch: pytest.MonkeyPatch, error:
 
 
 async def test_a_node_takes_no_more_instances_than_its_limit(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossip_grpc.node.discovery.registrations.MAX_INSTANCES", 2)
+    monkeypatch.setattr("gossip_grpc.node.discovery.instances.MAX_INSTANCES", 2)
     async with Node(config("a")) as node:
         await node.wait_ready()
         await node.renew("web", 8001)
@@ -566,40 +568,6 @@ async def test_an_instance_is_checked_while_any_of_its_holders_has_a_check(node:
 # Checks
 
 
-def test_several_checks_have_to_agree_before_the_health_changes() -> None:
-    verdict = CheckState(failures=3, successes=2)
-    healthy = []
-    for problem in ("", "x", "x", "", "x", "x", "x", "", "x", "", ""):
-        verdict.record_result(problem)
-        healthy.append(verdict.healthy)
-    assert healthy == [True] * 6 + [False] * 4 + [True]
-
-
-def test_a_program_that_starts_is_healthy_with_its_first_success() -> None:
-    verdict = CheckState(failures=3, successes=2)
-    assert (verdict.healthy, verdict.cause) == (False, UNCHECKED)
-    assert [verdict.record_result("refused"), verdict.record_result("refused"), verdict.record_result("")] == [
-        True,
-        False,
-        True,
-    ]
-    assert (verdict.healthy, verdict.cause) == (True, "")
-
-
-def test_changes_of_the_cause_are_rate_limited(monkeypatch: pytest.MonkeyPatch) -> None:
-    now = 1000.0
-    monkeypatch.setattr(checks, "time", SimpleNamespace(monotonic=lambda: now))
-    verdict = CheckState(healthy=True)
-    assert verdict.record_result("HTTP status 502")
-    assert (verdict.record_result("no connection"), verdict.cause) == (True, "no connection")
-    assert not verdict.record_result("no connection")
-    told = 0
-    for _ in range(3600):  # an hour, a check a second
-        now += 1
-        told += verdict.record_result(f"error at {now}")
-    assert 50 < told < 70
-
-
 @asynccontextmanager
 async def answering(answer: Callable[[], bytes]) -> AsyncIterator[int]:
     """Start a server that sends these bytes on each connection, and yield its port."""
@@ -622,13 +590,13 @@ async def answering(answer: Callable[[], bytes]) -> AsyncIterator[int]:
 
 async def outcome(target: str, port: int) -> str:
     """The problem that a check finds; empty if there is none."""
-    check = checks.decode_check(discovery_pb2.Check(target=target), "127.0.0.1", port, is_local=False)
+    check = check_plans.plan_basic_check(discovery_pb2.Check(target=target), "127.0.0.1", port, is_local=False)
     try:
         async with asyncio.timeout(DEADLINE):
-            await check.probe("")
-    except checks.CheckFailed as error:
+            result = await check.probe("")
+    except probes.CheckFailed as error:
         return str(error)
-    return ""
+    return "" if result.status == discovery_pb2.CHECK_STATUS_PASSING else result.output
 
 
 @pytest.mark.parametrize(
@@ -676,7 +644,7 @@ async def test_a_host_name_in_a_check_is_sent_but_not_resolved() -> None:
 @pytest.mark.parametrize("target", ["tcp://shop.test", "grpc://shop.test", "http://127.0.0.2", "http://a b.test"])
 def test_a_check_target_cannot_name_another_address(target: str) -> None:
     with pytest.raises(LocalError, match="a node checks only the instance's own address"):
-        checks.decode_check(discovery_pb2.Check(target=target), "127.0.0.1", 1, is_local=False)
+        check_plans.plan_basic_check(discovery_pb2.Check(target=target), "127.0.0.1", 1, is_local=False)
 
 
 async def test_a_closed_port_is_not_healthy() -> None:
@@ -703,11 +671,11 @@ LOOPS = [asyncio.run, pytest.importorskip("uvloop").run]
 @pytest.mark.parametrize("run", LOOPS)
 def test_a_command_is_healthy_if_it_exits_with_0(run: Callable[[Any], None]) -> None:
     async def main() -> None:
-        await checks.command_probe(["true"])("")
-        with pytest.raises(checks.CheckFailed, match="false exited with code 1"):
-            await checks.command_probe(["false"])("")
-        with pytest.raises(checks.CheckFailed, match="no-such-program cannot be run: No such file"):
-            await checks.command_probe(["no-such-program"])("")
+        await command_probe(["true"])("")
+        with pytest.raises(probes.CheckFailed, match="false exited with code 1"):
+            await command_probe(["false"])("")
+        with pytest.raises(probes.CheckFailed, match="no-such-program cannot be run: No such file"):
+            await command_probe(["no-such-program"])("")
 
     run(main())
 
@@ -716,7 +684,7 @@ def test_a_command_is_healthy_if_it_exits_with_0(run: Callable[[Any], None]) -> 
 async def test_a_command_does_not_inherit_the_systemd_notify_variables(monkeypatch: pytest.MonkeyPatch) -> None:
     for name in ("NOTIFY_SOCKET", "WATCHDOG_USEC", "WATCHDOG_PID", "PGUSER"):
         monkeypatch.setenv(name, "1")
-    await checks.command_probe(["sh", "-c", '[ "$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID,$PGUSER" = ,1 ]'])("")
+    await command_probe(["sh", "-c", '[ "$NOTIFY_SOCKET$WATCHDOG_USEC$WATCHDOG_PID,$PGUSER" = ,1 ]'])("")
 
 
 @pytest.mark.real
@@ -754,7 +722,7 @@ def test_a_hung_check_script_is_killed_with_its_children(tmp_path: Path, run: Ca
             return True
 
     async def main() -> None:
-        checking = asyncio.ensure_future(checks.command_probe(["sh", "-c", f"sleep 1000 3> {pipe} & wait"])(""))
+        checking = asyncio.ensure_future(command_probe(["sh", "-c", f"sleep 1000 3> {pipe} & wait"])(""))
         await asyncio.sleep(0)
         wait_until(is_held)  # blocks the event loop, so the check cannot learn that its script has started
         checking.cancel()
@@ -774,7 +742,7 @@ async def test_an_unkillable_check_command_is_neither_awaited_nor_run_twice(
     runs, well = tmp_path / "runs", tmp_path / "well"
     runs.touch()
     hang = f"echo >> {runs}; exec sleep 1000" if left == "script" else f"sleep 1000 & echo >> {runs}; wait"
-    probe = checks.command_probe(["sh", "-c", f"[ -e {well} ] || {{ {hang}; }}"])
+    probe = command_probe(["sh", "-c", f"[ -e {well} ] || {{ {hang}; }}"])
     kill, groups = os.killpg, []
 
     def kill_some(group: int, number: int) -> None:
@@ -791,7 +759,7 @@ async def test_an_unkillable_check_command_is_neither_awaited_nor_run_twice(
         with pytest.raises(asyncio.CancelledError):
             await checking
         for _ in range(3):
-            with pytest.raises(checks.CheckFailed, match="sh from an earlier check is still running"):
+            with pytest.raises(probes.CheckFailed, match="sh from an earlier check is still running"):
                 await probe("")
         assert runs.read_text() == "\n"
         await until(lambda: groups)
@@ -801,7 +769,7 @@ async def test_an_unkillable_check_command_is_neither_awaited_nor_run_twice(
             try:
                 await probe("")
                 break
-            except checks.CheckFailed:
+            except probes.CheckFailed:
                 await asyncio.sleep(0.01)
 
 
@@ -813,7 +781,7 @@ async def test_a_program_on_a_disk_that_hangs_does_not_hold_up_the_node(tmp_path
     with program.open() as file:
         fcntl.fcntl(file, fcntl.F_SETSIG, signal.SIGURG)  # which does nothing
         fcntl.fcntl(file, fcntl.F_SETLEASE, fcntl.F_WRLCK)  # opening the file now blocks until the lease is released
-        checking = asyncio.ensure_future(checks.command_probe([str(program)])(""))
+        checking = asyncio.ensure_future(command_probe([str(program)])(""))
         await until(lambda: fcntl.fcntl(file, fcntl.F_GETLEASE) != fcntl.F_WRLCK)
         assert not checking.done()
     async with asyncio.timeout(DEADLINE):
@@ -843,7 +811,7 @@ async def test_an_unexpected_error_fails_one_check_only(
 
     async with pair() as (a, b), answering(lambda: b"") as port:
         with monkeypatch.context() as patched:
-            patched.setattr(checks, "_probe_tcp", broken)
+            patched.setattr(probes, "_open_connection", broken)
             async with a.register("web", port, check=Check("tcp://", interval=0.1)):
                 (instance,) = await seen(b, "web", lambda found: [one.cause[:7] for one in found] == ["Runtime"])
                 assert instance.cause.startswith("RuntimeError: two linesxxx")
@@ -896,7 +864,7 @@ def definitions_at(path: Path, *services: str) -> str:
 async def test_a_node_registers_what_its_file_says_and_follows_changes(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossip_grpc.node.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr("gossip_grpc.node.discovery.services_file.FILE_POLL_INTERVAL", 0.01)
     file = tmp_path / "services.toml"
     well, ill = ('check = {command = ["true"]}', 'check = {command = ["false"], interval = "100ms"}')
     definitions_at(file, f'name = "db"\nport = 5432\ntags = ["v15"]\n{well}', f'name = "db"\nport = 5433\n{ill}')
@@ -918,7 +886,7 @@ DB = 'name = "db"\nport = 5432'
 @pytest.fixture
 async def following(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> AsyncIterator[tuple[Node, Path]]:
     """A node, and the file with the service that it has registered."""
-    shorten(monkeypatch, "gossip_grpc.node.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
+    shorten(monkeypatch, "gossip_grpc.node.discovery.services_file.FILE_POLL_INTERVAL", 0.01)
     file = tmp_path / "services.toml"
     async with Node(config("a", services_file=definitions_at(file, DB))) as node:
         await seen(node, "db", at(5432))
@@ -986,7 +954,7 @@ async def test_a_fifo_as_the_services_file_is_rejected_and_a_later_file_is_loade
 async def test_a_hung_disk_is_logged_once_and_the_file_is_reloaded_afterwards(
     following: tuple[Node, Path], caplog: pytest.LogCaptureFixture, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    shorten(monkeypatch, "gossip_grpc.node.discovery.definitions.FILE_READ_TIMEOUT", 0.05)
+    shorten(monkeypatch, "gossip_grpc.node.discovery.services_file.FILE_READ_TIMEOUT", 0.05)
     node, file = following
     answers, load, reads = threading.Event(), input_files.read_text, []
 
@@ -999,22 +967,22 @@ async def test_a_hung_disk_is_logged_once_and_the_file_is_reloaded_afterwards(
     try:
         await until_logged(caplog, "reading it takes more than")
         # No event shows that further polls have changed nothing.
-        await asyncio.sleep(5 * (definitions.FILE_POLL_INTERVAL + definitions.FILE_READ_TIMEOUT))
+        await asyncio.sleep(5 * (services_file.FILE_POLL_INTERVAL + services_file.FILE_READ_TIMEOUT))
         assert (logged(caplog, "reading it takes more than"), len(reads)) == (1, 1)
     finally:
         answers.set()
-    lengthen(monkeypatch, "gossip_grpc.node.discovery.definitions.FILE_READ_TIMEOUT")
+    lengthen(monkeypatch, "gossip_grpc.node.discovery.services_file.FILE_READ_TIMEOUT")
     definitions_at(file, 'name = "db"\nport = 5433')
     await seen(node, "db", at(5433))
 
 
-async def test_services_removed_from_the_file_are_deregistered_with_a_warning(
+async def test_services_removed_from_the_file_are_deregistered_and_logged(
     following: tuple[Node, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     node, file = following
     file.write_text("service = []")
     await seen(node, "db", at())
-    await until_logged(caplog, "db at 127.0.0.1:5432")
+    await until_logged(caplog, "it was removed from the services file")
     definitions_at(file, DB)
     await seen(node, "db", at(5432))
 
@@ -1053,7 +1021,7 @@ async def test_a_service_of_the_file_is_deregistered_only_by_the_file(following:
     ("service", "problem"),
     [
         ('name = "a b"\nport = 1', "name is 'a b'"),
-        ('name = "a"', "port is 0"),
+        ('name = "a"', "port is missing"),
         ('name = "a"\nport = "one"', "port is 'one'; expected an integer"),
         ('name = "a"\nport = 1\nprot = 2', "there is no 'prot'"),
         ('name = "a"\nport = 1\ncheck = 1', "check must be a string"),
@@ -1065,7 +1033,7 @@ async def test_a_service_of_the_file_is_deregistered_only_by_the_file(following:
         ),
         ('name = "a"\nport = 1\ncheck = {target = "tcp://", interval = "9e999"}', "interval is '9e999'"),
         ('name = "a"\nport = 1\ncheck = {target = "tcp://", failures = -1}', "failures is -1; expected an integer"),
-        ('name = "a"\nport = 1\ncheck = "http://10.0.0.1/"', "a node checks only the instance's own address"),
+        ('name = "a"\nport = 1\ncheck = "ftp://"', "expected tcp://"),
         ("name = ", "is not valid TOML"),
     ],
 )
@@ -1086,7 +1054,7 @@ async def test_a_node_whose_name_cannot_be_looked_up_yet_registers_its_services_
         return found
 
     monkeypatch.setattr("gossip_grpc.node.discovery.default_address.look_up", look_up)
-    shorten(monkeypatch, "gossip_grpc.node.discovery.definitions.FILE_POLL_INTERVAL", 0.01)
+    shorten(monkeypatch, "gossip_grpc.node.discovery.services_file.FILE_POLL_INTERVAL", 0.01)
     path = definitions_at(tmp_path / "services.toml", DB)
     async with Node(config("a", services_file=path, advertise="pod.example:7946")) as node:
         await until_logged(caplog, "host pod.example has no usable IP address")
@@ -1185,14 +1153,12 @@ async def test_the_log_says_when_a_service_fails_and_recovers(node: Node, caplog
     assert caplog.text.count("a service is unhealthy") == 1
 
 
-async def test_instances_that_exceed_a_response_are_logged_and_none_is_decoded_twice(
+async def test_instances_that_exceed_a_response_are_logged(
     node: Node, monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
 ) -> None:
     monkeypatch.setattr(instances, "MAX_RESPONSE_INSTANCES", 3)
-    monkeypatch.setattr(instances, "DECODE_CACHE_MIN_SIZE", 3)
     for port in range(1, 11):
         await node.renew("many", port, ttl=3600)
-    monkeypatch.delattr(instances, "_decode_instance")
     assert len(await node.resolve("many")) == 3
     assert "7 instances did not fit" in caplog.text
     assert len([one async for one in node.instances("many")]) == 10

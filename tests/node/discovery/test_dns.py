@@ -18,6 +18,7 @@ from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.model.records import Member
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import dns_cache, dns_port, instances
+from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.dns_messages import DEFAULT_UDP_BYTES, MAX_EDNS_BYTES, empty_response
 from gossip_grpc.node.discovery.dns_zone import DnsZone
 from tests.support import nodes
@@ -226,7 +227,7 @@ async def test_a_large_response_is_truncated_over_udp_and_complete_over_tcp(node
 
 def test_no_message_crashes_the_zone() -> None:
     chosen = random.Random(7)
-    zone = DnsZone(SimpleNamespace(ready=True), "", "gossip")  # type: ignore[arg-type]  # these messages need no more of it
+    zone = DnsZone(SimpleNamespace(ready=True), None, "", "gossip", "dc1")  # type: ignore[arg-type]  # these messages need no more of it
     whole = query("www.example.org", size=1232).pack()
     for _ in range(3_000):
         raw = bytearray(whole[: chosen.randrange(len(whole) + 1)] if chosen.random() < 0.3 else whole)
@@ -278,7 +279,9 @@ async def test_every_response_matches_its_query(labels: list[str], top: str, kin
     asked = DNSRecord(q=DNSQuestion(DNSLabel([label.encode() for label in (*labels, top) if label]), kind))
     assume(len(asked.q.qname) <= 253)  # DNS names cannot be longer
     asked.add_ar(EDNS0(udp_len=size))
-    raw = DnsZone(engine, "", "gossip").answer_query(bytes(asked.pack()), tcp=tcp)
+    raw = DnsZone(engine, Catalog(engine, 30.0, lambda: None), "", "gossip", "dc1").answer_query(
+        bytes(asked.pack()), tcp=tcp
+    )
     assert raw is not None
     assert tcp or len(raw) <= min(max(size, 512), 1_232)
     answer = DNSRecord.parse(raw)
@@ -311,7 +314,7 @@ def answer_directly(zone, name, kind="A"):
 
 @pytest.mark.parametrize("name", ["web.service.gossip", "absent.service.gossip", "n1.x.node.gossip", "example.org"])
 async def test_a_repeated_query_is_cheap_whatever_its_letter_case_and_cookie_and_other_writes(node, name):
-    zone = DnsZone(node.engine, "", "gossip")
+    zone = DnsZone(node.engine, node.registry.catalog, "", "gossip", "dc1")
     for _ in range(200):
         expected = DNSRecord.parse(zone.answer_query(bytes(query(name, size=1232).pack())))
     await node.kv.put("other", "value")
@@ -328,7 +331,7 @@ async def test_a_repeated_query_is_cheap_whatever_its_letter_case_and_cookie_and
 
 
 async def test_no_answer_is_stale(node):
-    zone = DnsZone(node.engine, "", "gossip")
+    zone = DnsZone(node.engine, node.registry.catalog, "", "gossip", "dc1")
 
     def ask_often():
         answers = [answer_directly(zone, "new.service.gossip") for _ in range(20)]
@@ -348,7 +351,7 @@ async def test_no_answer_is_stale(node):
 
 async def test_each_instance_comes_first_although_only_some_orders_are_kept(node, monkeypatch):
     monkeypatch.setattr(dns_cache, "MAX_CACHED_TURNS", 2)
-    zone = DnsZone(node.engine, "", "gossip")
+    zone = DnsZone(node.engine, node.registry.catalog, "", "gossip", "dc1")
 
     def first_ports(interval):
         monkeypatch.setattr(dns_cache, "TURN_INTERVAL", interval)
@@ -360,11 +363,10 @@ async def test_each_instance_comes_first_although_only_some_orders_are_kept(node
 
 async def test_queries_for_many_names_take_bounded_memory(node, monkeypatch):
     monkeypatch.setattr(dns_cache, "MAX_CACHED_BYTES", 5_000)
-    zone = DnsZone(node.engine, "", "gossip")
+    zone = DnsZone(node.engine, node.registry.catalog, "", "gossip", "dc1")
     for number in range(50):
         answer_directly(zone, f"absent{number}.service.gossip")
         assert zone.cache.size <= 5_000
-    assert not node.engine.store.leases.service_stamps
 
 
 async def test_a_joining_node_responds_with_servfail() -> None:
@@ -373,7 +375,7 @@ async def test_a_joining_node_responds_with_servfail() -> None:
 
 
 async def test_responses_get_no_response(node: Node) -> None:
-    zone = DnsZone(node.engine, "", "gossip")
+    zone = DnsZone(node.engine, node.registry.catalog, "", "gossip", "dc1")
     assert zone.answer_query(bytes(DNSRecord(DNSHeader(qr=1)).pack())) is None
     assert zone.answer_query(b"short") is None
 

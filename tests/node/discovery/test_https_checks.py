@@ -6,18 +6,18 @@ import ssl
 import pytest
 
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import checks
+from gossip_grpc.node.discovery import check_plans, checks, probes
 
 
-def plan(target: str, port: int = 1) -> checks.CheckPlan:
-    return checks.decode_check(discovery_pb2.Check(target=target), "127.0.0.1", port, is_local=True)
+def plan(target: str, port: int = 1) -> check_plans.CheckPlan:
+    return check_plans.plan_basic_check(discovery_pb2.Check(target=target), "127.0.0.1", port, is_local=True)
 
 
 async def test_an_https_check_loads_no_ca_certificates(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(ssl.SSLContext, "load_default_certs", lambda *_: pytest.fail("the CA bundle was loaded"))
     with socket.socket() as closed:
         closed.bind(("127.0.0.1", 0))
-        with pytest.raises(checks.CheckFailed, match="no connection"):
+        with pytest.raises(probes.CheckFailed, match="no connection"):
             await plan("https:///health", closed.getsockname()[1]).probe("")
 
 

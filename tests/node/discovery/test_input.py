@@ -63,7 +63,7 @@ async def test_a_stored_instance_is_restored_without_its_mapped_address_and_pass
         await node.wait_ready()
         store = node.engine.store
         [key] = store.registers.keys.after(instances.PREFIX)
-        assert instances.stored_instance(store.registers.get(key)).stored_check.target == "http:///health"
+        assert instances.parse_instance(store.registers.get(key).lease.value).stored_check.target == "http:///health"
         assert await node.deregister("web", 1, address="127.0.0.3")
 
 

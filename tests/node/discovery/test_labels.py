@@ -17,6 +17,7 @@ from tests.cli.test_service import command
 from tests.node.discovery.test_consumers import ask_dns, ask_http, query
 from tests.node.discovery.test_discovery import seen
 from tests.node.discovery.test_dns import data
+from tests.support.levels import announce_level
 from tests.support.nodes import agree, cluster, config
 from tests.support.timing import shorten
 
@@ -87,41 +88,36 @@ async def test_the_tags_of_an_ended_hold_are_not_listed(node):
         assert [one.tags for one in await node.resolve("db")] == [()]
 
 
-async def test_a_registration_is_rejected_if_the_union_has_too_many_tags(node):
-    async with node.register("web", 1, tags=list(map(str, range(64)))):
-        with pytest.raises(InvalidArgumentError, match=r"union .* 65 tags"):
+async def test_a_registration_is_rejected_if_the_union_of_the_tags_is_too_large(node):
+    async with node.register("web", 1, tags=[f"{number:04}" for number in range(2_048)]):
+        with pytest.raises(InvalidArgumentError, match=r"union .* 8,196 bytes"):
             await node.renew("web", 1, tags=["more"])
-        assert [len(one.tags) for one in await node.resolve("web")] == [64]
+        assert [len(one.tags) for one in await node.resolve("web")] == [2_048]
 
 
+@pytest.mark.parametrize("method", ["renew", "register_permanently"])
 @pytest.mark.parametrize(
-    "new",
-    [
-        {"id": "one"},
-        {"metadata": {"v": "2"}},
-        {"weight": 2},
-        {"tags": ["a b"]},
-        {"tags": list(map(str, range(33)))},
-        {"address": "web.example"},
-    ],
+    ("service", "port", "labels"),
+    [("Web", 1, {}), ("my_app", 1, {}), ("web", 0, {}), ("web", 1, {"tags": list(map(str, range(65)))})],
 )
-@pytest.mark.usefixtures("names")
-async def test_nothing_new_is_accepted_beside_a_member_of_the_last_release(node, new):
-    await node.renew("web", 1, **new)
-    node.engine.store.marks.outdated.add("old")
-    for rejected in node.renew("web", 2, **new), node.register_permanently("web", 2):
-        with pytest.raises(GossipError, match="upgrade old first") as raised:
-            await rejected
-        assert raised.value.reason == Reason.INCOMPATIBLE_PROTOCOL
-    await node.renew("web", 1, **new), await node.renew("web", 3, tags=["v2"])
-    assert sorted([one.port async for one in node.instances()]) == [1, 3]
+async def test_the_last_release_gets_nothing_new_that_it_would_hide(node, method, service, port, labels):
+    register = getattr(node, method)
+    await register(service, port, address="192.0.2.1", **labels)
+    announce_level(node, 13)
+    with pytest.raises(GossipError, match="upgrade a first") as raised:
+        await register(service, port, address="192.0.2.2", **labels)
+    assert raised.value.reason == Reason.INCOMPATIBLE_PROTOCOL
+    await register(service, port, address="192.0.2.1", **labels), await register("web", 3, id="one")
 
 
-async def test_nobody_is_advised_to_forget_a_member_that_is_down_for_its_upgrade(node):
-    node.engine.store.marks.outdated.add("old")
-    node.engine.store.leases.down.add("old")
-    with pytest.raises(GossipError, match=r"upgrade old first\. It is down, and may be restarting$"):
-        await node.register_permanently("web", 2)
+@pytest.mark.parametrize("method", ["renew", "register_permanently"])
+async def test_a_second_id_at_one_port_needs_upgraded_members(node, method):
+    register = getattr(node, method)
+    await register("db", 1, id="primary"), await register("db", 1, id="replica")
+    announce_level(node, 13)
+    await register("db", 1, id="replica")
+    with pytest.raises(GossipError, match="a second ID at one port"):
+        await register("db", 1, id="third")
 
 
 async def test_a_host_name_is_listed_as_it_is_and_dns_follows_its_address(names):

@@ -129,7 +129,7 @@ async def test_without_a_failover_grace_a_machine_includes_the_containers_of_its
 async def test_an_order_costs_the_same_beside_many_others(node):
     def start(port):
         asked = Maintenance(service="web", port=port, reason="why", **HOST)
-        node.driver.step(partial(maintenance.start_maintenance, node.engine, asked))
+        node.driver.step(partial(maintenance.start_maintenance, node.engine, node.registry.catalog, asked))
 
     costs = []
     for port in range(1, 101):
@@ -150,7 +150,7 @@ async def test_it_stays_on_its_machine_after_the_node_is_forgotten(target):
             await agree(a, b)
             assert await (a if "node_id" in target else b).start_maintenance(**target, reason="retired") == 1
             await agree(a, b)
-        await until(lambda: any(a.engine.store.leases.hidden_keys.after("")))  # the grace period has ended
+        await until(lambda: a.registry.catalog.presence.has_failed("b"))
         await a.forget("b")
         assert len(await a.resolve("agent")) == 1
 

@@ -13,8 +13,9 @@ from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.errors import InvalidArgumentError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.copies.requests import CopyRequests
-from gossip_grpc.node.discovery import fences, instances, merge, registrations
-from tests.core.crdt.test_leases import A, B, C, lease, store_of
+from gossip_grpc.node.discovery import instances, merge, registrations
+from tests.core.crdt.test_leases import B, C, lease
+from tests.node.discovery.catalogs import catalog_of
 from tests.support.callers import Caller
 from tests.support.nodes import agree, blocking_cluster, cluster, config, read_into, servicers, until, wait_until
 from tests.support.timing import CALL_TIMEOUT, shorten
@@ -24,7 +25,7 @@ REMOTE = "192.0.2.7"
 
 def listed(*nodes):
     """The health of the only instance, if all nodes agree on it."""
-    found = {tuple(one.health for _, one in instances.iter_instances(node.engine.store)) for node in nodes}
+    found = {tuple(one.health for _, one in node.registry.catalog.iter_instances()) for node in nodes}
     return (
         {(): "gone", (instances.HEALTHY,): "healthy", (instances.DRAINING,): "draining"}.get(found.pop())
         if len(found) == 1
@@ -56,7 +57,7 @@ def test_every_combination_of_records_has_a_winner_that_does_not_depend_on_their
 
 @pytest.mark.parametrize("has_left", [False, True])
 def test_a_moved_instance_stays_healthy_until_the_first_check_at_a_node_that_had_not_heard_of_it(has_left):
-    store = store_of(A, B, C)
+    store, catalog = catalog_of(B, C)
 
     def write(origin, sequence, **health):
         stored = discovery_pb2.Instance(
@@ -64,7 +65,7 @@ def test_a_moved_instance_stays_healthy_until_the_first_check_at_a_node_that_had
         )
         key = instances.key_of(stored, origin.node_id)
         store.merge([lease(key, instances.encode_instance(stored), origin, sequence, node_bound=True)], 0.0)
-        return [one.health for _, one in instances.iter_instances(store)]
+        return [one.health for _, one in catalog.iter_instances()]
 
     write(B, 2, health=instances.HEALTHY)
     store.leases.set_down("b", 0.0, down=has_left, lately=True)
@@ -108,7 +109,7 @@ async def test_a_new_worker_does_not_depend_on_the_node_of_an_earlier_one(monkey
 
 async def test_the_leftover_of_a_move_neither_masks_a_drain_nor_revives_the_instance(monkeypatch):
     async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
-        monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)  # as if it hung
+        monkeypatch.setattr(a.registry.catalog, "listeners", [])  # as if it hung
         await agree(a, b)
         async with aclosing(await hold(b, "worker", draining=True)):
             await agree(a, b)
@@ -158,14 +159,14 @@ async def test_an_instance_that_is_renewed_at_two_nodes_outlives_the_second(monk
 
 async def test_a_fence_lists_only_the_holders_of_its_record(monkeypatch):
     async with cluster(2) as (a, b):
-        monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)  # as if it hung
+        monkeypatch.setattr(a.registry.catalog, "listeners", [])  # as if it hung
         for worker in range(5):
             async with aclosing(await hold(a, f"worker {worker}")):
                 await agree(a, b)
                 await (await hold(b, f"worker {worker}", draining=True)).aclose()
         key = instances.key_of(discovery_pb2.Instance(service="web", address=REMOTE, port=80), "n0")
-        assert len(b.engine.store.leases.find_fences(key)) == 1
-        assert list(fences.read_fence(b.engine.store, key).holders) == [merge.identify_holder("worker 4")]
+        assert len(b.registry.catalog.fences.list_fences(key)) == 1
+        assert list(b.registry.catalog.fences.read_fence(key).holders) == [merge.identify_holder("worker 4")]
 
 
 async def test_a_full_store_still_deregisters_at_another_node(monkeypatch):
@@ -180,7 +181,7 @@ async def test_a_full_store_still_deregisters_at_another_node(monkeypatch):
 
 async def test_deregistering_writes_no_key_of_another_node(monkeypatch):
     async with cluster(2) as (a, b), aclosing(await hold(a, "worker")):
-        monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)
+        monkeypatch.setattr(a.registry.catalog, "listeners", [])
         await agree(a, b)
         assert await b.deregister("web", 80, address=REMOTE)
         await agree(a, b)
@@ -317,7 +318,7 @@ async def test_a_registration_that_misses_its_deregistration_learns_of_it_at_the
         registration = client.register("web", 80, address=REMOTE)
         async with registration:
             await agree(a, b)
-            monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)  # as if it hung
+            monkeypatch.setattr(a.registry.catalog, "listeners", [])  # as if it hung
             await b.deregister("web", 80, address=REMOTE, scope="all")
             await a.stop()
             await until(lambda: registration.problem == "the instance was deregistered")
@@ -329,7 +330,7 @@ async def test_a_registration_that_misses_its_deregistration_learns_of_it_at_the
 async def test_a_drain_does_not_undo_a_deregistration_that_is_on_its_way(monkeypatch):
     async with cluster(2) as (a, b), a.register("web", 80, address=REMOTE) as registration:
         await agree(a, b)
-        monkeypatch.setattr(a.engine.store.leases, "on_instance_change", lambda _: None)
+        monkeypatch.setattr(a.registry.catalog, "listeners", [])
         await b.deregister("web", 80, address=REMOTE, scope="all")
         await agree(a, b)
         await asyncio.wait_for(registration.drain(0), 10)
@@ -341,7 +342,9 @@ async def test_a_late_deregistration_ends_only_the_call_of_its_holder():
     async with cluster(2) as (a, b), b.register("web", 80, address=REMOTE) as new:
         old = await hold(b, "old", is_holder_unique=True)
         key = instances.key_of(discovery_pb2.Instance(service="web", address=REMOTE, port=80), "n0")
-        mark = instances.key_of_holder(key, merge.identify_holder("old"))  # as a node writes it that knew only `old`
+        mark = instances.key_of_holder(
+            instances.endpoint_in(key), merge.identify_holder("old")
+        )  # as a node writes it that knew only `old`
         a.registry.apply_write(lambda now: a.engine.writes.put(mark, registrations.DEREGISTERED, now, ttl=60_000))
         await asyncio.wait_for(read_into([], old), 10)
         await agree(a, b)

@@ -1,16 +1,18 @@
 """A permanent registration lasts until it is deregistered, and its heartbeats decide its health."""
 
 import asyncio
-from contextlib import AsyncExitStack
 
 import grpc
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.errors import InvalidArgumentError
+from gossip_grpc.core.model.fence_keys import FENCE_PREFIX
+from gossip_grpc.errors import InvalidArgumentError, UnavailableError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.node.discovery.fences import FENCE_TTL
+from gossip_grpc.node.discovery.folding import CRITICAL, PASSING
 from tests.cli.test_service import command
+from tests.node.copies.test_copies import cut_off
 from tests.node.discovery.test_discovery import seen
 from tests.support.nodes import agree, cluster, config, copy_running_directory, until
 from tests.support.ports import closed_port
@@ -23,6 +25,10 @@ async def list_health(node):
     return [(one.health, one.cause) async for one in node.instances()]
 
 
+def list_statuses(node):
+    return [check.result.last.status for check in node.registry.state.table.checks.values()]
+
+
 async def test_it_survives_a_restart_and_has_no_deadline(tmp_path):
     node = Node(config(data_dir=str(tmp_path)))
     async with node:
@@ -32,21 +38,24 @@ async def test_it_survives_a_restart_and_has_no_deadline(tmp_path):
     async with node:
         await node.wait_ready()
         assert await node.resolve("db") == [before]
-        assert node.registry._state.deadline() == float("inf")  # noqa: SLF001  no test can wait forever
-        assert node.registry.find_key("main")
+        assert node.registry.state.table.deadline() == float("inf")
         assert await node.deregister("db", 1, **HOST)
-        assert not node.registry.find_key("main")
+    async with node:
+        await node.wait_ready()
+        assert await list_health(node) == []
 
 
-async def test_its_deregistration_outlasts_a_long_outage_of_its_node():
+async def test_its_deregistration_outlasts_a_long_outage_of_its_node(tmp_path):
     async with Node(config("a")) as a:
-        async with Node(config("b", a)) as b:
+        async with Node(config("b", a, data_dir=str(tmp_path))) as b:
             await b.wait_ready()
             await b.register_permanently("db", 1, **HOST)
             await agree(a, b)
         assert await a.deregister("db", 1, **HOST)
-        [fence] = a.engine.store.leases.find_fences("\0service/db/192.0.2.7/1/b")
-        assert fence.lease.lifetime > 100 * FENCE_TTL
+        fences = map(a.engine.store.registers.get, a.engine.store.registers.keys.after(FENCE_PREFIX))
+        assert [fence.lease.lifetime > 100 * FENCE_TTL for fence in fences] == [True, True]
+        async with b:
+            await until(lambda: b.engine.ready and not len(b.registry))
 
 
 @pytest.mark.long
@@ -71,18 +80,31 @@ async def test_a_failing_probe_ends_it_too(node):
     await seen(node, "db", lambda found: not found)
 
 
-async def test_a_heartbeat_at_another_node_moves_it_with_its_latest_definition():
+async def test_a_heartbeat_at_any_node_reaches_every_running_owner_and_moves_nothing():
+    async with cluster(3) as (a, b, c):
+        for node in a, b:
+            await node.register_permanently("job", 1, **HOST, heartbeat=3600, id="one")
+        await agree(a, b, c)
+        assert await c.heartbeat("job", 1, **HOST)
+        assert [(len(node.registry), list_statuses(node)) for node in (a, b, c)] == [
+            (1, [PASSING]),
+            (1, [PASSING]),
+            (0, []),
+        ]
+        assert await a.heartbeat("job", 1, **HOST, problem="stuck")
+        assert list_statuses(b) == [CRITICAL]
+        await a.stop(), await b.stop()
+        await until(lambda: len(c.engine.store.leases.down) == 2)
+        assert not await c.heartbeat("job", 1, **HOST)
+
+
+async def test_a_heartbeat_that_reaches_no_owner_fails():
     async with cluster(2) as (a, b):
-        for weight, first, second in (2, a, b), (3, b, a), (4, b, a):
-            await first.register_permanently("job", 1, **HOST, heartbeat=3600, id="one", weight=weight)
-            await agree(a, b)
-            assert await second.heartbeat("job", 1, **HOST)
-            await agree(a, b)
-            found = [(one.node_id, one.id, one.weight, one.is_permanent) for one in await first.resolve("job")]
-            assert found == [(second.config.node_id, "one", weight, True)]
-        await b.deregister("job", 1, **HOST)
+        await a.register_permanently("job", 1, **HOST, heartbeat=3600)
         await agree(a, b)
-        assert [await node.heartbeat("job", 1, **HOST) for node in (a, b)] == [False, False]
+        await cut_off(a, b)
+        with pytest.raises(UnavailableError, match="the registration belongs to n0"):
+            await b.heartbeat("job", 1, **HOST)
 
 
 @pytest.mark.long
@@ -107,15 +129,15 @@ async def test_a_service_of_a_file_can_have_a_heartbeat(tmp_path):
         await agree(a, b)
         assert await a.heartbeat("job", 1)
         assert await list_health(a) == [("healthy", "")]
-        with pytest.raises(InvalidArgumentError, match="call the node whose services file has it"):
-            await b.heartbeat("job", 1)
+        await agree(a, b)
+        assert await b.heartbeat("job", 1, problem="stuck")
+        assert await list_health(a) == [("unhealthy", "stuck")]
 
 
-async def test_an_id_names_one_instance_of_a_node(node):
-    await node.register_permanently("web", 1, id="one"), await node.renew("web", 2, id="one")
-    for port, name, why in (3, "one", "another instance at this node"), (1, "two", "already have the ID 'one'"):
-        with pytest.raises(InvalidArgumentError, match=why):
-            await node.register_permanently("web", port, id=name)
+async def test_an_id_names_one_registration_of_a_node(node):
+    await node.register_permanently("web", 3, id="one"), await node.renew("web", 2, id="one")
+    await node.register_permanently("web", 1, id="one"), await node.register_permanently("web", 1, id="other")
+    assert ([one.port async for one in node.instances()], len(node.registry)) == ([1, 2], 3)
     async with grpc.aio.insecure_channel(node.client_address) as channel:
         stub = discovery_pb2_grpc.DiscoveryServiceStub(channel)
         for asked, ports in ({}, [1]), ({"service": "other"}, []), ({"local_id": "two"}, []):
@@ -160,23 +182,16 @@ async def test_a_new_registration_gets_the_whole_time_to_become_healthy(node):
             await asyncio.sleep(0.25)
 
 
-async def test_equal_registrations_at_two_nodes_both_last_and_a_different_one_replaces_the_earlier(tmp_path):
-    async with AsyncExitStack() as running:
-        b = await running.enter_async_context(Node(config("b")))
-        a = Node(config("a", b, data_dir=str(tmp_path)))
-        async with a:
-            await a.wait_ready()
-            for node in a, b:
-                await node.register_permanently("db", 1, **HOST, id=node.config.node_id)
-                await node.register_permanently("db", 2, **HOST, tags=[node.config.node_id])
-                await agree(a, b)
-            await until(lambda: len(a.registry) < 2)
-            await asyncio.sleep(1)
-            assert len(a.registry) == 1
-        async with a:
+async def test_a_registration_at_a_second_node_gives_both_its_definition():
+    async with cluster(2, failover_grace=1) as (a, b):
+        for node in a, b:
+            await node.register_permanently("db", 1, **HOST, tags=[node.config.node_id])
+            await node.register_permanently("db", 2, **HOST, tags=[node.config.node_id], id=node.config.node_id)
             await agree(a, b)
-            await running.aclose()
-            await seen(a, "db", lambda found: [(one.port, one.id) for one in found] == [(1, "a")])
+        assert [sorted(one.tags) async for one in a.instances()] == [["n1"], ["n0", "n1"]]
+        await b.stop()
+        await asyncio.sleep(3)
+        assert [(one.node_id, one.tags) for one in await a.resolve("db")] == [("n0", ("n1",)), ("n0", ("n0",))]
 
 
 async def test_its_deregistration_is_on_disk_when_it_is_acknowledged(tmp_path):

@@ -233,7 +233,7 @@ def test_the_registry_follows_its_rules(case):
 
     def observe(_):
         state = "gone"
-        for _, instance in instances.iter_instances(world.hosts["n3"].store):
+        for _, instance in world.services.registries["n3"].state.catalog.iter_instances():
             health = {instances.DRAINING: " draining", instances.UNHEALTHY: " unhealthy"}.get(instance.health, "")
             state = instance.node_id + health
         if state != timeline[-1][1]:
@@ -246,7 +246,9 @@ def test_the_registry_follows_its_rules(case):
     assert all(time in ("*", str(second)) for (time, _), (second, _) in zip(expected, timeline[1:], strict=True)), (
         timeline
     )
-    registered = [host.name for host in world.live_hosts() if world.services.registries[host.name].state.instances]
+    registered = [
+        host.name for host in world.live_hosts() if world.services.registries[host.name].registrations.instances
+    ]
     assert registered == case.registered_at.split()
 
 

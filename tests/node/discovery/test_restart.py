@@ -8,8 +8,8 @@ from pathlib import Path
 import pytest
 
 from gossip_grpc import Node, UnavailableError, testing
-from gossip_grpc.common.instance_lists import UNCONFIRMED
-from gossip_grpc.node.discovery import checks, instances, registry
+from gossip_grpc.common.instance_lists import UNCHECKED, UNCONFIRMED
+from gossip_grpc.node.discovery import instances, registry
 from gossip_grpc.node.storage import backups
 from tests.support.nodes import agree, config, until
 from tests.support.ports import closed_port
@@ -27,16 +27,14 @@ async def test_a_checked_instance_is_never_healthy_before_its_first_check(tmp_pa
     async with Node(config("b")) as b, asyncio.timeout(DEADLINE):
         a = Node(config("a", b, data_dir=str(tmp_path / "a"), services_file=str(tmp_path / "services.toml")))
         async with server, a:
-            await until(
-                lambda: [one.health for _, one in instances.iter_instances(b.engine.store)] == [instances.HEALTHY]
-            )
-        await until(lambda: not list(instances.iter_instances(b.engine.store)))
+            await until(lambda: [one.health for _, one in b.registry.catalog.iter_instances()] == [instances.HEALTHY])
+        await until(lambda: not list(b.registry.catalog.iter_instances()))
         async with aclosing(b.watch_service("web", include_unhealthy=True)) as watch:
             assert not await anext(watch)
             async with a:
                 async for found in watch:
                     assert [one.health for one in found] == ["unhealthy"]
-                    if found[0].cause != checks.UNCHECKED:
+                    if found[0].cause != UNCHECKED:
                         break
 
 
@@ -101,7 +99,7 @@ async def test_a_restore_keeps_the_instances_with_a_ttl(tmp_path: Path, has_peer
             await a.wait_ready()
             await a.renew("web", 1, ttl=3600)
             (tmp_path / "backup").write_bytes(b"".join([data async for data in a.backup()]))
-        await until(lambda: not list(instances.iter_instances(b.engine.store)))
+        await until(lambda: not list(b.registry.catalog.iter_instances()))
         backups.restore(tmp_path / "backup", tmp_path / "new")
         async with Node(config("a", *seeds, data_dir=str(tmp_path / "new"))) as a:
             await a.wait_ready()

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from gossip_grpc.node.discovery import instances
 from tests.cli.test_service import command
 from tests.sites.lost_shop import cut_link, open_office_and_shop
 from tests.support.nodes import until
@@ -19,7 +18,7 @@ async def test_the_instances_of_a_lost_site_count_as_unreachable_until_they_move
     async with open_office_and_shop() as (office, shop):
         assert await list_health(office, include_unreachable=True) == await list_health(office)
         cut_link(office, shop)
-        await until(lambda: len(list(instances.iter_instances(office.engine.store))) == 1)
+        await until(lambda: len(list(office.registry.catalog.iter_instances())) == 1)
         assert await list_health(office) == [("api", 1, "healthy")]
         tills = [("till", 3, "unreachable"), ("till", 4, "unreachable")]
         assert await list_health(office, page_size=1, include_unreachable=True) == [

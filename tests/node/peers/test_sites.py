@@ -14,7 +14,6 @@ from gossip_grpc import AsyncClient, GossipError, Node
 from gossip_grpc.cli.root import root
 from gossip_grpc.common.queries import MAX_PAYLOAD_BYTES
 from gossip_grpc.core.members.membership import MemberState
-from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.queries.asking import NO_PATH_ERROR
 from gossip_grpc.node.server.diagnostics.majority import describe_lost_majority
 from gossip_grpc.node.server.diagnostics.problems import list_problems
@@ -162,7 +161,7 @@ async def test_a_public_address_is_one_instance_at_all_sites(sites):
     await left.renew("web", 443, address="8.8.8.8", ttl=3600)  # it has no check, so nothing dials it
     await agree(*sites)
     await right.deregister("web", 443, address="8.8.8.8")
-    await until(lambda: not list(instances.iter_instances(left.engine.store)))
+    await until(lambda: not list(left.registry.catalog.iter_instances()))
 
 
 async def test_a_query_calls_a_reachable_site_to_which_no_bridge_is_open_yet(monkeypatch):

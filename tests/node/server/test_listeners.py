@@ -51,7 +51,11 @@ async def test_grpcurl_lists_and_describes_all_services_of_both_listeners(grpcur
     try:
         for address, services, message in (
             (node.client_address, SERVICES | TOOLS, "gossip.v1.KeyValueServicePutRequest"),
-            (node.peer_address, {"gossip.v1.PeerService", "gossip.v1.PeerHistoryService"} | TOOLS, "gossip.v1.Digest"),
+            (
+                node.peer_address,
+                {"gossip.v1.PeerService", "gossip.v1.PeerHistoryService", "gossip.v1.PeerDiscoveryService"} | TOOLS,
+                "gossip.v1.Digest",
+            ),
         ):
             assert set((await output(grpcurl, "-plaintext", address, "list")).split()) == services
             for service in services:

@@ -174,7 +174,7 @@ async def test_dns_and_prometheus_discovery_report_no_absence_before_the_first_s
         await node.renew("local", 80, ttl=3600)
 
         def codes() -> list[int]:
-            zone = DnsZone(node.engine, "", "gossip")
+            zone = DnsZone(node.engine, node.registry.catalog, "", "gossip", "dc1")
             names = ("web.service", "v2.local.service", "other.node", "local.service", "a.node")
             questions = [bytes(DNSRecord.question(f"{name}.gossip").pack()) for name in names]
             return [DNSRecord.parse(zone.answer_query(question)).header.rcode for question in questions]

@@ -22,7 +22,7 @@ pytestmark = pytest.mark.parametrize("fault", ["full", "stalled"])
 
 
 def health_at(node: Node) -> dict[str, int]:
-    return {instance.service: instance.health for _, instance in instances.iter_instances(node.engine.store)}
+    return {instance.service: instance.health for _, instance in node.registry.catalog.iter_instances()}
 
 
 @asynccontextmanager

@@ -33,7 +33,7 @@ LISTINGS = {
     for service in CLIENT_SERVICES
     for method in service.methods
     if method.GetOptions().Extensions[common_pb2.rule].right in (common_pb2.RIGHT_READ_PREFIX, common_pb2.RIGHT_RESOLVE)
-    and method.name != "Resolve"
+    and method.name not in ("Resolve", "ListMachineChecks")  # a machine has no prefix
 }
 """Taken from the schema, so that a new method is tested too."""
 

@@ -31,7 +31,7 @@ const (
 	InstanceHealth_INSTANCE_HEALTH_UNSPECIFIED InstanceHealth = 0
 	// The instance accepts requests.
 	InstanceHealth_INSTANCE_HEALTH_HEALTHY InstanceHealth = 1
-	// The instance's health check is failing, or has not succeeded yet.
+	// A health check is critical or has not succeeded yet, or the node of a permanent registration is down.
 	InstanceHealth_INSTANCE_HEALTH_UNHEALTHY InstanceHealth = 2
 	// The instance is finishing its requests in flight, and accepts no new ones.
 	InstanceHealth_INSTANCE_HEALTH_DRAINING InstanceHealth = 3
@@ -100,7 +100,7 @@ const (
 	// Only in `removed` of a watch: the instance was deregistered, has expired, is draining, is in maintenance or has
 	// failed its check.
 	InstanceCause_INSTANCE_CAUSE_WITHDRAWN InstanceCause = 2
-	// Only in `removed` of a watch: the instance may still run, but its node is down or has restarted.
+	// The instance may still run, but its node is down or has restarted.
 	InstanceCause_INSTANCE_CAUSE_VANISHED InstanceCause = 3
 )
 
@@ -147,6 +147,63 @@ func (InstanceCause) EnumDescriptor() ([]byte, []int) {
 	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
 }
 
+// The state of a health check. The worst state among the checks of a registration decides its health.
+type CheckStatus int32
+
+const (
+	// The check has no result yet, which counts as critical.
+	CheckStatus_CHECK_STATUS_UNSPECIFIED CheckStatus = 0
+	// The instance serves.
+	CheckStatus_CHECK_STATUS_PASSING CheckStatus = 1
+	// The instance serves, with its `warning_weight`.
+	CheckStatus_CHECK_STATUS_WARNING CheckStatus = 2
+	// The instance does not serve.
+	CheckStatus_CHECK_STATUS_CRITICAL CheckStatus = 3
+)
+
+// Enum value maps for CheckStatus.
+var (
+	CheckStatus_name = map[int32]string{
+		0: "CHECK_STATUS_UNSPECIFIED",
+		1: "CHECK_STATUS_PASSING",
+		2: "CHECK_STATUS_WARNING",
+		3: "CHECK_STATUS_CRITICAL",
+	}
+	CheckStatus_value = map[string]int32{
+		"CHECK_STATUS_UNSPECIFIED": 0,
+		"CHECK_STATUS_PASSING":     1,
+		"CHECK_STATUS_WARNING":     2,
+		"CHECK_STATUS_CRITICAL":    3,
+	}
+)
+
+func (x CheckStatus) Enum() *CheckStatus {
+	p := new(CheckStatus)
+	*p = x
+	return p
+}
+
+func (x CheckStatus) String() string {
+	return protoimpl.X.EnumStringOf(x.Descriptor(), protoreflect.EnumNumber(x))
+}
+
+func (CheckStatus) Descriptor() protoreflect.EnumDescriptor {
+	return file_gossip_v1_discovery_proto_enumTypes[2].Descriptor()
+}
+
+func (CheckStatus) Type() protoreflect.EnumType {
+	return &file_gossip_v1_discovery_proto_enumTypes[2]
+}
+
+func (x CheckStatus) Number() protoreflect.EnumNumber {
+	return protoreflect.EnumNumber(x)
+}
+
+// Deprecated: Use CheckStatus.Descriptor instead.
+func (CheckStatus) EnumDescriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+}
+
 // The registrations of an instance that DeregisterScoped removes.
 type DeregisterScope int32
 
@@ -184,11 +241,11 @@ func (x DeregisterScope) String() string {
 }
 
 func (DeregisterScope) Descriptor() protoreflect.EnumDescriptor {
-	return file_gossip_v1_discovery_proto_enumTypes[2].Descriptor()
+	return file_gossip_v1_discovery_proto_enumTypes[3].Descriptor()
 }
 
 func (DeregisterScope) Type() protoreflect.EnumType {
-	return &file_gossip_v1_discovery_proto_enumTypes[2]
+	return &file_gossip_v1_discovery_proto_enumTypes[3]
 }
 
 func (x DeregisterScope) Number() protoreflect.EnumNumber {
@@ -197,7 +254,7 @@ func (x DeregisterScope) Number() protoreflect.EnumNumber {
 
 // Deprecated: Use DeregisterScope.Descriptor instead.
 func (DeregisterScope) EnumDescriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
 }
 
 // One instance of a service: a process that listens on an address and port.
@@ -207,13 +264,13 @@ type Instance struct {
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
 	// IP address or host name.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
-	// Port, 1 to 65,535.
+	// Port, up to 65,535. 0 if the service has none.
 	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
-	// The tags of all its registrations that are not draining, in the order in which they were given.
+	// The tags of its registrations that serve, or of all if none does, in the order in which they were given.
 	Tags []string `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
 	// The instance's health.
 	Health InstanceHealth `protobuf:"varint,5,opt,name=health,proto3,enum=gossip.v1.InstanceHealth" json:"health,omitempty"`
-	// A human-readable cause if the instance is unhealthy, or the reason for its maintenance; otherwise empty.
+	// A human-readable cause if the instance is unhealthy or has a warning, or the reason for its maintenance.
 	Cause string `protobuf:"bytes,6,opt,name=cause,proto3" json:"cause,omitempty"`
 	// The cause as a code, where programs need to tell causes apart.
 	CauseCode InstanceCause `protobuf:"varint,11,opt,name=cause_code,json=causeCode,proto3,enum=gossip.v1.InstanceCause" json:"cause_code,omitempty"`
@@ -231,7 +288,7 @@ type Instance struct {
 	Id string `protobuf:"bytes,14,opt,name=id,proto3" json:"id,omitempty"`
 	// The metadata that its registration states.
 	Metadata map[string]string `protobuf:"bytes,15,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
-	// Its share of the requests among equally near instances, 1 to 100,000. Release 0.12.0 sends 0, which means 100.
+	// Its share of the requests among equally near instances, 1 to 100,000. With `has_warning`, its `warning_weight`.
 	Weight uint32 `protobuf:"varint,16,opt,name=weight,proto3" json:"weight,omitempty"`
 	// If `address` is a host name: the IP address to which its node resolves that. Empty until a lookup has succeeded.
 	Ip string `protobuf:"bytes,17,opt,name=ip,proto3" json:"ip,omitempty"`
@@ -239,6 +296,12 @@ type Instance struct {
 	IsPermanent bool `protobuf:"varint,18,opt,name=is_permanent,json=isPermanent,proto3" json:"is_permanent,omitempty"`
 	// Only in List: its address is private to another site, so the lookups at this node do not return it.
 	IsForeign bool `protobuf:"varint,19,opt,name=is_foreign,json=isForeign,proto3" json:"is_foreign,omitempty"`
+	// Whether it is healthy, but one of its checks warns.
+	HasWarning bool `protobuf:"varint,20,opt,name=has_warning,json=hasWarning,proto3" json:"has_warning,omitempty"`
+	// Whether its registration belongs to no member. `node_id` is then the name under which it was registered.
+	IsExternal bool `protobuf:"varint,21,opt,name=is_external,json=isExternal,proto3" json:"is_external,omitempty"`
+	// Only in List, with `include_registrations`: its registrations, ordered by node and ID. At most 1 MiB.
+	Registrations []*InstanceRegistration `protobuf:"bytes,22,rep,name=registrations,proto3" json:"registrations,omitempty"`
 	// Only in stored records, never in a response: the health check of an instance with a TTL, for the node's next start.
 	StoredCheck *Check `protobuf:"bytes,10,opt,name=stored_check,json=storedCheck,proto3" json:"stored_check,omitempty"`
 	// Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
@@ -429,6 +492,27 @@ func (x *Instance) GetIsForeign() bool {
 	return false
 }
 
+func (x *Instance) GetHasWarning() bool {
+	if x != nil {
+		return x.HasWarning
+	}
+	return false
+}
+
+func (x *Instance) GetIsExternal() bool {
+	if x != nil {
+		return x.IsExternal
+	}
+	return false
+}
+
+func (x *Instance) GetRegistrations() []*InstanceRegistration {
+	if x != nil {
+		return x.Registrations
+	}
+	return nil
+}
+
 func (x *Instance) GetStoredCheck() *Check {
 	if x != nil {
 		return x.StoredCheck
@@ -520,6 +604,225 @@ func (x *Instance) GetStoredRestoredSince() float64 {
 	return 0
 }
 
+// One of the registrations of an instance.
+type InstanceRegistration struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The ID that it states, or else NAME-ADDRESS-PORT.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// Its node, or the name under which an external one was registered.
+	NodeId string `protobuf:"bytes,2,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Its health, which includes the checks of its machine.
+	Health InstanceHealth `protobuf:"varint,3,opt,name=health,proto3,enum=gossip.v1.InstanceHealth" json:"health,omitempty"`
+	// As in Instance.
+	Cause string `protobuf:"bytes,4,opt,name=cause,proto3" json:"cause,omitempty"`
+	// As in Instance.
+	HasWarning bool `protobuf:"varint,5,opt,name=has_warning,json=hasWarning,proto3" json:"has_warning,omitempty"`
+	// Its own tags.
+	Tags []string `protobuf:"bytes,6,rep,name=tags,proto3" json:"tags,omitempty"`
+	// As in Instance.
+	IsPermanent bool `protobuf:"varint,7,opt,name=is_permanent,json=isPermanent,proto3" json:"is_permanent,omitempty"`
+	// As in Instance.
+	IsExternal bool `protobuf:"varint,8,opt,name=is_external,json=isExternal,proto3" json:"is_external,omitempty"`
+	// Its checks, without those of its machine.
+	Checks        []*CheckResult `protobuf:"bytes,9,rep,name=checks,proto3" json:"checks,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *InstanceRegistration) Reset() {
+	*x = InstanceRegistration{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *InstanceRegistration) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*InstanceRegistration) ProtoMessage() {}
+
+func (x *InstanceRegistration) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use InstanceRegistration.ProtoReflect.Descriptor instead.
+func (*InstanceRegistration) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+}
+
+func (x *InstanceRegistration) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *InstanceRegistration) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *InstanceRegistration) GetHealth() InstanceHealth {
+	if x != nil {
+		return x.Health
+	}
+	return InstanceHealth_INSTANCE_HEALTH_UNSPECIFIED
+}
+
+func (x *InstanceRegistration) GetCause() string {
+	if x != nil {
+		return x.Cause
+	}
+	return ""
+}
+
+func (x *InstanceRegistration) GetHasWarning() bool {
+	if x != nil {
+		return x.HasWarning
+	}
+	return false
+}
+
+func (x *InstanceRegistration) GetTags() []string {
+	if x != nil {
+		return x.Tags
+	}
+	return nil
+}
+
+func (x *InstanceRegistration) GetIsPermanent() bool {
+	if x != nil {
+		return x.IsPermanent
+	}
+	return false
+}
+
+func (x *InstanceRegistration) GetIsExternal() bool {
+	if x != nil {
+		return x.IsExternal
+	}
+	return false
+}
+
+func (x *InstanceRegistration) GetChecks() []*CheckResult {
+	if x != nil {
+		return x.Checks
+	}
+	return nil
+}
+
+// The last result of a health check.
+type CheckResult struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Identifies the check at its node.
+	Id string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	// The name that its definition states. May be empty.
+	Name string `protobuf:"bytes,2,opt,name=name,proto3" json:"name,omitempty"`
+	// Its state.
+	Status CheckStatus `protobuf:"varint,3,opt,name=status,proto3,enum=gossip.v1.CheckStatus" json:"status,omitempty"`
+	// What the check has reported, in at most 500 characters. Empty while it passes, unless its registration is external.
+	// While the state is the same, a new output can take a minute to appear.
+	Output string `protobuf:"bytes,4,opt,name=output,proto3" json:"output,omitempty"`
+	// The notes that its definition states, or the reason for a maintenance.
+	Notes string `protobuf:"bytes,5,opt,name=notes,proto3" json:"notes,omitempty"`
+	// `tcp`, `http`, `grpc`, `command`, `heartbeat` or `maintenance`. Empty if no node runs the check.
+	Kind string `protobuf:"bytes,6,opt,name=kind,proto3" json:"kind,omitempty"`
+	// Only for `maintenance`: when it began.
+	StartTime     *timestamppb.Timestamp `protobuf:"bytes,7,opt,name=start_time,json=startTime,proto3" json:"start_time,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckResult) Reset() {
+	*x = CheckResult{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckResult) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckResult) ProtoMessage() {}
+
+func (x *CheckResult) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckResult.ProtoReflect.Descriptor instead.
+func (*CheckResult) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+}
+
+func (x *CheckResult) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *CheckResult) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CheckResult) GetStatus() CheckStatus {
+	if x != nil {
+		return x.Status
+	}
+	return CheckStatus_CHECK_STATUS_UNSPECIFIED
+}
+
+func (x *CheckResult) GetOutput() string {
+	if x != nil {
+		return x.Output
+	}
+	return ""
+}
+
+func (x *CheckResult) GetNotes() string {
+	if x != nil {
+		return x.Notes
+	}
+	return ""
+}
+
+func (x *CheckResult) GetKind() string {
+	if x != nil {
+		return x.Kind
+	}
+	return ""
+}
+
+func (x *CheckResult) GetStartTime() *timestamppb.Timestamp {
+	if x != nil {
+		return x.StartTime
+	}
+	return nil
+}
+
 // The hold of a lock (see LockService) on which an instance depends.
 type InstanceHold struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -533,7 +836,7 @@ type InstanceHold struct {
 
 func (x *InstanceHold) Reset() {
 	*x = InstanceHold{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -545,7 +848,7 @@ func (x *InstanceHold) String() string {
 func (*InstanceHold) ProtoMessage() {}
 
 func (x *InstanceHold) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[1]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -558,7 +861,7 @@ func (x *InstanceHold) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use InstanceHold.ProtoReflect.Descriptor instead.
 func (*InstanceHold) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{1}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
 }
 
 func (x *InstanceHold) GetName() string {
@@ -581,14 +884,16 @@ type StoredFence struct {
 	// By holder, the stamp up to which its claims are over, because it has ended or was replaced at the fence's node.
 	Holders map[uint64]uint64 `protobuf:"bytes,1,rep,name=holders,proto3" json:"holders,omitempty" protobuf_key:"fixed64,1,opt,name=key" protobuf_val:"fixed64,2,opt,name=value"`
 	// The stamp up to which the claims of all holders are over, because a client has deregistered the instance.
-	Deregistered  uint64 `protobuf:"fixed64,2,opt,name=deregistered,proto3" json:"deregistered,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	Deregistered uint64 `protobuf:"fixed64,2,opt,name=deregistered,proto3" json:"deregistered,omitempty"`
+	// Set by every release after 0.13.0, which fences permanent registrations under their own keys.
+	SparesPermanent bool `protobuf:"varint,3,opt,name=spares_permanent,json=sparesPermanent,proto3" json:"spares_permanent,omitempty"`
+	unknownFields   protoimpl.UnknownFields
+	sizeCache       protoimpl.SizeCache
 }
 
 func (x *StoredFence) Reset() {
 	*x = StoredFence{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -600,7 +905,7 @@ func (x *StoredFence) String() string {
 func (*StoredFence) ProtoMessage() {}
 
 func (x *StoredFence) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[2]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -613,7 +918,7 @@ func (x *StoredFence) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredFence.ProtoReflect.Descriptor instead.
 func (*StoredFence) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{2}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
 }
 
 func (x *StoredFence) GetHolders() map[uint64]uint64 {
@@ -628,6 +933,13 @@ func (x *StoredFence) GetDeregistered() uint64 {
 		return x.Deregistered
 	}
 	return 0
+}
+
+func (x *StoredFence) GetSparesPermanent() bool {
+	if x != nil {
+		return x.SparesPermanent
+	}
+	return false
 }
 
 // The maintenance of one instance, or of all instances on a node's machine.
@@ -651,7 +963,7 @@ type Maintenance struct {
 
 func (x *Maintenance) Reset() {
 	*x = Maintenance{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -663,7 +975,7 @@ func (x *Maintenance) String() string {
 func (*Maintenance) ProtoMessage() {}
 
 func (x *Maintenance) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[3]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -676,7 +988,7 @@ func (x *Maintenance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Maintenance.ProtoReflect.Descriptor instead.
 func (*Maintenance) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{3}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
 }
 
 func (x *Maintenance) GetService() string {
@@ -736,7 +1048,7 @@ type StoredMaintenance struct {
 	Host string `protobuf:"bytes,5,opt,name=host,proto3" json:"host,omitempty"`
 	// For a node: the further addresses of its machine at which it had instances at each call. At most 256.
 	Addresses []string `protobuf:"bytes,6,rep,name=addresses,proto3" json:"addresses,omitempty"`
-	// As in StartMaintenance.
+	// Written only by release 0.13.0: the instance's node turns the order into a check when it is upgraded.
 	EndsWithInstance bool `protobuf:"varint,7,opt,name=ends_with_instance,json=endsWithInstance,proto3" json:"ends_with_instance,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -744,7 +1056,7 @@ type StoredMaintenance struct {
 
 func (x *StoredMaintenance) Reset() {
 	*x = StoredMaintenance{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -756,7 +1068,7 @@ func (x *StoredMaintenance) String() string {
 func (*StoredMaintenance) ProtoMessage() {}
 
 func (x *StoredMaintenance) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[4]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -769,7 +1081,7 @@ func (x *StoredMaintenance) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use StoredMaintenance.ProtoReflect.Descriptor instead.
 func (*StoredMaintenance) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{4}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
 }
 
 func (x *StoredMaintenance) GetMaintenance() *Maintenance {
@@ -821,7 +1133,8 @@ func (x *StoredMaintenance) GetEndsWithInstance() bool {
 	return false
 }
 
-// A health check that a node runs against an instance, or the heartbeats that it awaits from one.
+// A health check that a node runs against an instance, or the heartbeats that it awaits from one. The fields from
+// `heartbeat` on need a permanent registration. A check has at most 8 KiB, and that of any other registration 2 KiB.
 type Check struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
 	// The URL to check, as `SCHEME://HOST:PORT/PATH` with `tcp://`, `http://`, `https://` or `grpc://`. HOST and PORT
@@ -839,19 +1152,48 @@ type Check struct {
 	// Consecutive successes that make an unhealthy instance healthy, at most 100. Default: 2. The very first check
 	// decides alone.
 	Successes uint32 `protobuf:"varint,5,opt,name=successes,proto3" json:"successes,omitempty"`
-	// Instead of the fields above, and only for a permanent registration: the instance is healthy for this long after each
-	// Heartbeat, and unhealthy before the first one. From 1 s to 1 day.
+	// Instead of a probe: the check keeps the state of each Heartbeat for this long, and is then critical. From 1 s to 30
+	// days.
 	Heartbeat *durationpb.Duration `protobuf:"bytes,6,opt,name=heartbeat,proto3" json:"heartbeat,omitempty"`
-	// Only for a permanent registration: it ends once it has been unhealthy for this long. From 1 s to 30 days. Absent:
-	// it stays.
+	// The registration ends once this check has been critical for this long while its node was running. From 1 s to 30
+	// days. Absent: it stays.
 	DeregisterAfter *durationpb.Duration `protobuf:"bytes,7,opt,name=deregister_after,json=deregisterAfter,proto3" json:"deregister_after,omitempty"`
-	unknownFields   protoimpl.UnknownFields
-	sizeCache       protoimpl.SizeCache
+	// Identifies the check at its node, in at most 300 printable characters. A check that the node already has under this
+	// ID is replaced, and passes its state on. Default: `service:ID`, or `service:ID:N` for the Nth of several checks.
+	Id string `protobuf:"bytes,8,opt,name=id,proto3" json:"id,omitempty"`
+	// A name for people, in at most 300 printable characters.
+	Name string `protobuf:"bytes,9,opt,name=name,proto3" json:"name,omitempty"`
+	// Notes for people, in at most 1,000 characters.
+	Notes string `protobuf:"bytes,10,opt,name=notes,proto3" json:"notes,omitempty"`
+	// The state of a new check before its first result. Absent: critical, and the first success decides alone.
+	InitialStatus CheckStatus `protobuf:"varint,11,opt,name=initial_status,json=initialStatus,proto3,enum=gossip.v1.CheckStatus" json:"initial_status,omitempty"`
+	// The HTTP method. Default: GET. A client on another machine may use a `body`, or a method other than GET, HEAD and
+	// OPTIONS, only to check its own address.
+	Method string `protobuf:"bytes,12,opt,name=method,proto3" json:"method,omitempty"`
+	// Further HTTP headers. They stay at the node, so they may contain a secret.
+	Headers []*CheckHeader `protobuf:"bytes,13,rep,name=headers,proto3" json:"headers,omitempty"`
+	// The body of the HTTP request.
+	Body string `protobuf:"bytes,14,opt,name=body,proto3" json:"body,omitempty"`
+	// Whether to follow up to 10 HTTP redirects, to the hosts that `target` could name.
+	FollowsRedirects bool `protobuf:"varint,15,opt,name=follows_redirects,json=followsRedirects,proto3" json:"follows_redirects,omitempty"`
+	// Whether HTTP status 429 and exit code 1 are warnings. Otherwise they are failures.
+	HasWarnings bool `protobuf:"varint,16,opt,name=has_warnings,json=hasWarnings,proto3" json:"has_warnings,omitempty"`
+	// Whether to verify the certificate of an HTTPS server, against the CAs of the node's machine.
+	VerifiesCertificate bool `protobuf:"varint,17,opt,name=verifies_certificate,json=verifiesCertificate,proto3" json:"verifies_certificate,omitempty"`
+	// Whether to take `target` as a browser would: its host is resolved, and the default port is that of its scheme. A
+	// client on the node's machine may then name any host. For another client, the host must be the instance's or its own.
+	ResolvesHost bool `protobuf:"varint,18,opt,name=resolves_host,json=resolvesHost,proto3" json:"resolves_host,omitempty"`
+	// The name for SNI and for the verification of the certificate. Default: the host in `target`.
+	TlsServerName string `protobuf:"bytes,19,opt,name=tls_server_name,json=tlsServerName,proto3" json:"tls_server_name,omitempty"`
+	// Consecutive failures after which the check warns, fewer than `failures`. Default: it does not warn first.
+	FailuresBeforeWarning uint32 `protobuf:"varint,20,opt,name=failures_before_warning,json=failuresBeforeWarning,proto3" json:"failures_before_warning,omitempty"`
+	unknownFields         protoimpl.UnknownFields
+	sizeCache             protoimpl.SizeCache
 }
 
 func (x *Check) Reset() {
 	*x = Check{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -863,7 +1205,7 @@ func (x *Check) String() string {
 func (*Check) ProtoMessage() {}
 
 func (x *Check) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[5]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -876,7 +1218,7 @@ func (x *Check) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Check.ProtoReflect.Descriptor instead.
 func (*Check) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{5}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
 }
 
 func (x *Check) GetTarget() string {
@@ -928,17 +1270,163 @@ func (x *Check) GetDeregisterAfter() *durationpb.Duration {
 	return nil
 }
 
+func (x *Check) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *Check) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *Check) GetNotes() string {
+	if x != nil {
+		return x.Notes
+	}
+	return ""
+}
+
+func (x *Check) GetInitialStatus() CheckStatus {
+	if x != nil {
+		return x.InitialStatus
+	}
+	return CheckStatus_CHECK_STATUS_UNSPECIFIED
+}
+
+func (x *Check) GetMethod() string {
+	if x != nil {
+		return x.Method
+	}
+	return ""
+}
+
+func (x *Check) GetHeaders() []*CheckHeader {
+	if x != nil {
+		return x.Headers
+	}
+	return nil
+}
+
+func (x *Check) GetBody() string {
+	if x != nil {
+		return x.Body
+	}
+	return ""
+}
+
+func (x *Check) GetFollowsRedirects() bool {
+	if x != nil {
+		return x.FollowsRedirects
+	}
+	return false
+}
+
+func (x *Check) GetHasWarnings() bool {
+	if x != nil {
+		return x.HasWarnings
+	}
+	return false
+}
+
+func (x *Check) GetVerifiesCertificate() bool {
+	if x != nil {
+		return x.VerifiesCertificate
+	}
+	return false
+}
+
+func (x *Check) GetResolvesHost() bool {
+	if x != nil {
+		return x.ResolvesHost
+	}
+	return false
+}
+
+func (x *Check) GetTlsServerName() string {
+	if x != nil {
+		return x.TlsServerName
+	}
+	return ""
+}
+
+func (x *Check) GetFailuresBeforeWarning() uint32 {
+	if x != nil {
+		return x.FailuresBeforeWarning
+	}
+	return 0
+}
+
+// An HTTP header of a health check. A name may appear several times.
+type CheckHeader struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Its name.
+	Name string `protobuf:"bytes,1,opt,name=name,proto3" json:"name,omitempty"`
+	// Its value.
+	Value         string `protobuf:"bytes,2,opt,name=value,proto3" json:"value,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *CheckHeader) Reset() {
+	*x = CheckHeader{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *CheckHeader) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*CheckHeader) ProtoMessage() {}
+
+func (x *CheckHeader) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use CheckHeader.ProtoReflect.Descriptor instead.
+func (*CheckHeader) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
+}
+
+func (x *CheckHeader) GetName() string {
+	if x != nil {
+		return x.Name
+	}
+	return ""
+}
+
+func (x *CheckHeader) GetValue() string {
+	if x != nil {
+		return x.Value
+	}
+	return ""
+}
+
 // The definition of an instance. If an instance is registered again, the latest registration applies.
 type Registration struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// The service: 1 to 63 characters of `a-z`, `0-9` and `-`, neither first nor last a `-`.
+	// The service: 1 to 255 letters, digits and `_.:-`, starting with none of `.:-`. Lookups and permissions ignore case.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
 	// IP address or host name where the instance listens. Default: the IP address of the caller, or that of the node if the
 	// caller is on the node's own machine. Behind a proxy the node takes it from the metadata `x-forwarded-for`.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
-	// Port where it listens, 1 to 65,535.
+	// Port where it listens, up to 65,535. 0 if the service has none.
 	Port uint32 `protobuf:"varint,3,opt,name=port,proto3" json:"port,omitempty"`
-	// At most 64 tags of printable text and 8 KiB, with those of the instance's other registrations. A tag `NAME=VALUE`
+	// Tags of printable text: at most 8 KiB, with those of the instance's other workers. A tag `NAME=VALUE`
 	// becomes a Prometheus label. A tag that is a valid DNS label can be queried in DNS.
 	Tags []string `protobuf:"bytes,4,rep,name=tags,proto3" json:"tags,omitempty"`
 	// The health check. Absent: the instance is healthy while it is registered.
@@ -959,20 +1447,24 @@ type Registration struct {
 	// With `hold`: whether to ignore `draining`. Set both while a node may run release 0.12.0. Such a node ignores this
 	// field and `hold`, so it then responds with a draining instance instead of listing it forever.
 	ServesUnderHold bool `protobuf:"varint,11,opt,name=serves_under_hold,json=servesUnderHold,proto3" json:"serves_under_hold,omitempty"`
-	// A name for the instance, in at most 256 printable characters. Among the permanent registrations and the services file
-	// of one node, an ID has one instance and an instance has one ID; a call that breaks that is rejected.
+	// Identifies the registration, in at most 256 printable characters. A permanent one replaces the one that has its ID at
+	// the node. Registrations with different IDs share neither checks nor tags, so one port can have two roles.
 	Id string `protobuf:"bytes,12,opt,name=id,proto3" json:"id,omitempty"`
 	// At most 64 pairs of printable text, and 4 KiB.
 	Metadata map[string]string `protobuf:"bytes,13,rep,name=metadata,proto3" json:"metadata,omitempty" protobuf_key:"bytes,1,opt,name=key" protobuf_val:"bytes,2,opt,name=value"`
 	// The instance's share of the requests among equally near instances, 1 to 100,000. Default: 100.
-	Weight        *uint32 `protobuf:"varint,14,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
+	Weight *uint32 `protobuf:"varint,14,opt,name=weight,proto3,oneof" json:"weight,omitempty"`
+	// Only for a permanent registration: further health checks. With `check`, there may be 16.
+	Checks []*Check `protobuf:"bytes,15,rep,name=checks,proto3" json:"checks,omitempty"`
+	// Only for a permanent registration: its weight while a check warns, up to 100,000. Default: `weight`.
+	WarningWeight *uint32 `protobuf:"varint,16,opt,name=warning_weight,json=warningWeight,proto3,oneof" json:"warning_weight,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *Registration) Reset() {
 	*x = Registration{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -984,7 +1476,7 @@ func (x *Registration) String() string {
 func (*Registration) ProtoMessage() {}
 
 func (x *Registration) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[6]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -997,7 +1489,7 @@ func (x *Registration) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Registration.ProtoReflect.Descriptor instead.
 func (*Registration) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{6}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
 }
 
 func (x *Registration) GetService() string {
@@ -1098,6 +1590,20 @@ func (x *Registration) GetWeight() uint32 {
 	return 0
 }
 
+func (x *Registration) GetChecks() []*Check {
+	if x != nil {
+		return x.Checks
+	}
+	return nil
+}
+
+func (x *Registration) GetWarningWeight() uint32 {
+	if x != nil && x.WarningWeight != nil {
+		return *x.WarningWeight
+	}
+	return 0
+}
+
 // The route from a caller to the node, as seen from the caller's machine.
 type Route struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1111,7 +1617,7 @@ type Route struct {
 
 func (x *Route) Reset() {
 	*x = Route{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1123,7 +1629,7 @@ func (x *Route) String() string {
 func (*Route) ProtoMessage() {}
 
 func (x *Route) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[7]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1136,7 +1642,7 @@ func (x *Route) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use Route.ProtoReflect.Descriptor instead.
 func (*Route) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{7}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
 }
 
 func (x *Route) GetSources() []string {
@@ -1170,7 +1676,7 @@ type DiscoveryServiceHoldRequest struct {
 
 func (x *DiscoveryServiceHoldRequest) Reset() {
 	*x = DiscoveryServiceHoldRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1182,7 +1688,7 @@ func (x *DiscoveryServiceHoldRequest) String() string {
 func (*DiscoveryServiceHoldRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[8]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1195,7 +1701,7 @@ func (x *DiscoveryServiceHoldRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{8}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
 }
 
 func (x *DiscoveryServiceHoldRequest) GetRegistration() *Registration {
@@ -1237,7 +1743,7 @@ type DiscoveryServiceHoldResponse struct {
 
 func (x *DiscoveryServiceHoldResponse) Reset() {
 	*x = DiscoveryServiceHoldResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1249,7 +1755,7 @@ func (x *DiscoveryServiceHoldResponse) String() string {
 func (*DiscoveryServiceHoldResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[9]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1262,7 +1768,7 @@ func (x *DiscoveryServiceHoldResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHoldResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHoldResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{9}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
 }
 
 func (x *DiscoveryServiceHoldResponse) GetInstance() *Instance {
@@ -1302,16 +1808,18 @@ type DiscoveryServiceRegisterRequest struct {
 	Ttl *durationpb.Duration `protobuf:"bytes,2,opt,name=ttl,proto3" json:"ttl,omitempty"`
 	// The node waits up to 0.5 s for the writes that this session has seen, and then continues without them.
 	Session *Session `protobuf:"bytes,3,opt,name=session,proto3" json:"session,omitempty"`
-	// Whether the registration lasts until it is deregistered. `ttl` must then be absent or 0. Send 0, which release 0.12.0
-	// rejects instead of applying its default.
-	IsPermanent   bool `protobuf:"varint,4,opt,name=is_permanent,json=isPermanent,proto3" json:"is_permanent,omitempty"`
+	// Whether the registration lasts until it is deregistered. `ttl` must then be absent or 0.
+	IsPermanent bool `protobuf:"varint,4,opt,name=is_permanent,json=isPermanent,proto3" json:"is_permanent,omitempty"`
+	// With `is_permanent`: registers an external instance, such as a hosted database, under this name, which no member may
+	// have. It belongs to no node and outlives all of them, so it needs an `address`, and has no check and no `hold`.
+	ExternalNode  string `protobuf:"bytes,5,opt,name=external_node,json=externalNode,proto3" json:"external_node,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DiscoveryServiceRegisterRequest) Reset() {
 	*x = DiscoveryServiceRegisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1323,7 +1831,7 @@ func (x *DiscoveryServiceRegisterRequest) String() string {
 func (*DiscoveryServiceRegisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[10]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1336,7 +1844,7 @@ func (x *DiscoveryServiceRegisterRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{10}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
 }
 
 func (x *DiscoveryServiceRegisterRequest) GetRegistration() *Registration {
@@ -1367,6 +1875,13 @@ func (x *DiscoveryServiceRegisterRequest) GetIsPermanent() bool {
 	return false
 }
 
+func (x *DiscoveryServiceRegisterRequest) GetExternalNode() string {
+	if x != nil {
+		return x.ExternalNode
+	}
+	return ""
+}
+
 // Response of Register.
 type DiscoveryServiceRegisterResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1380,7 +1895,7 @@ type DiscoveryServiceRegisterResponse struct {
 
 func (x *DiscoveryServiceRegisterResponse) Reset() {
 	*x = DiscoveryServiceRegisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1392,7 +1907,7 @@ func (x *DiscoveryServiceRegisterResponse) String() string {
 func (*DiscoveryServiceRegisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[11]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1405,7 +1920,7 @@ func (x *DiscoveryServiceRegisterResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceRegisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceRegisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{11}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
 }
 
 func (x *DiscoveryServiceRegisterResponse) GetInstance() *Instance {
@@ -1425,7 +1940,7 @@ func (x *DiscoveryServiceRegisterResponse) GetSession() *Session {
 // Request of Heartbeat.
 type DiscoveryServiceHeartbeatRequest struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// As it was registered.
+	// As it was registered. Empty for a check of this node's machine.
 	Service string `protobuf:"bytes,1,opt,name=service,proto3" json:"service,omitempty"`
 	// As it was registered, or as returned in the registration's response.
 	Address string `protobuf:"bytes,2,opt,name=address,proto3" json:"address,omitempty"`
@@ -1434,14 +1949,20 @@ type DiscoveryServiceHeartbeatRequest struct {
 	// As in Register.
 	Session *Session `protobuf:"bytes,4,opt,name=session,proto3" json:"session,omitempty"`
 	// Why the instance is unhealthy; empty if it is healthy. The node keeps 500 characters, with spaces for control codes.
-	Problem       string `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
+	Problem string `protobuf:"bytes,5,opt,name=problem,proto3" json:"problem,omitempty"`
+	// The registration's ID. Required if several IDs of the instance have heartbeat checks, and no one of them is at this node.
+	Id string `protobuf:"bytes,6,opt,name=id,proto3" json:"id,omitempty"`
+	// The check's ID. Required if the registration has several heartbeat checks, and for a check of the machine.
+	CheckId string `protobuf:"bytes,7,opt,name=check_id,json=checkId,proto3" json:"check_id,omitempty"`
+	// Whether `problem` is only a warning.
+	IsWarning     bool `protobuf:"varint,8,opt,name=is_warning,json=isWarning,proto3" json:"is_warning,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DiscoveryServiceHeartbeatRequest) Reset() {
 	*x = DiscoveryServiceHeartbeatRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1453,7 +1974,7 @@ func (x *DiscoveryServiceHeartbeatRequest) String() string {
 func (*DiscoveryServiceHeartbeatRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceHeartbeatRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[12]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1466,7 +1987,7 @@ func (x *DiscoveryServiceHeartbeatRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceHeartbeatRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHeartbeatRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{12}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
 }
 
 func (x *DiscoveryServiceHeartbeatRequest) GetService() string {
@@ -1504,10 +2025,31 @@ func (x *DiscoveryServiceHeartbeatRequest) GetProblem() string {
 	return ""
 }
 
+func (x *DiscoveryServiceHeartbeatRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) GetCheckId() string {
+	if x != nil {
+		return x.CheckId
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceHeartbeatRequest) GetIsWarning() bool {
+	if x != nil {
+		return x.IsWarning
+	}
+	return false
+}
+
 // Response of Heartbeat.
 type DiscoveryServiceHeartbeatResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Whether the instance is registered. If not, register it again.
+	// Whether a running node has the registration. If not, register it again.
 	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
 	// Session token of the write that stored the instance's state. Has no dots unless it was found.
 	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
@@ -1517,7 +2059,7 @@ type DiscoveryServiceHeartbeatResponse struct {
 
 func (x *DiscoveryServiceHeartbeatResponse) Reset() {
 	*x = DiscoveryServiceHeartbeatResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1529,7 +2071,7 @@ func (x *DiscoveryServiceHeartbeatResponse) String() string {
 func (*DiscoveryServiceHeartbeatResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceHeartbeatResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[13]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1542,7 +2084,7 @@ func (x *DiscoveryServiceHeartbeatResponse) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use DiscoveryServiceHeartbeatResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceHeartbeatResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{13}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
 }
 
 func (x *DiscoveryServiceHeartbeatResponse) GetFound() bool {
@@ -1576,7 +2118,7 @@ type DiscoveryServiceDeregisterRequest struct {
 
 func (x *DiscoveryServiceDeregisterRequest) Reset() {
 	*x = DiscoveryServiceDeregisterRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1588,7 +2130,7 @@ func (x *DiscoveryServiceDeregisterRequest) String() string {
 func (*DiscoveryServiceDeregisterRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[14]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1601,7 +2143,7 @@ func (x *DiscoveryServiceDeregisterRequest) ProtoReflect() protoreflect.Message 
 
 // Deprecated: Use DiscoveryServiceDeregisterRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{14}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
 }
 
 func (x *DiscoveryServiceDeregisterRequest) GetService() string {
@@ -1647,7 +2189,7 @@ type DiscoveryServiceDeregisterResponse struct {
 
 func (x *DiscoveryServiceDeregisterResponse) Reset() {
 	*x = DiscoveryServiceDeregisterResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1659,7 +2201,7 @@ func (x *DiscoveryServiceDeregisterResponse) String() string {
 func (*DiscoveryServiceDeregisterResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[15]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1672,7 +2214,7 @@ func (x *DiscoveryServiceDeregisterResponse) ProtoReflect() protoreflect.Message
 
 // Deprecated: Use DiscoveryServiceDeregisterResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{15}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
 }
 
 func (x *DiscoveryServiceDeregisterResponse) GetFound() bool {
@@ -1711,14 +2253,16 @@ type DiscoveryServiceDeregisterScopedRequest struct {
 	Scope DeregisterScope `protobuf:"varint,5,opt,name=scope,proto3,enum=gossip.v1.DeregisterScope" json:"scope,omitempty"`
 	// Only with DEREGISTER_SCOPE_NODE: the node whose registration is removed. Default: the node that receives the call.
 	// Set it if the call can reach several nodes, as through a load balancer.
-	NodeId        string `protobuf:"bytes,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	NodeId string `protobuf:"bytes,6,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// Only the registrations with this ID. Default: all.
+	Id            string `protobuf:"bytes,7,opt,name=id,proto3" json:"id,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
 
 func (x *DiscoveryServiceDeregisterScopedRequest) Reset() {
 	*x = DiscoveryServiceDeregisterScopedRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1730,7 +2274,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) String() string {
 func (*DiscoveryServiceDeregisterScopedRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[16]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1743,7 +2287,7 @@ func (x *DiscoveryServiceDeregisterScopedRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{16}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{19}
 }
 
 func (x *DiscoveryServiceDeregisterScopedRequest) GetService() string {
@@ -1788,6 +2332,13 @@ func (x *DiscoveryServiceDeregisterScopedRequest) GetNodeId() string {
 	return ""
 }
 
+func (x *DiscoveryServiceDeregisterScopedRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
 // Response of DeregisterScoped.
 type DiscoveryServiceDeregisterScopedResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -1805,7 +2356,7 @@ type DiscoveryServiceDeregisterScopedResponse struct {
 
 func (x *DiscoveryServiceDeregisterScopedResponse) Reset() {
 	*x = DiscoveryServiceDeregisterScopedResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1817,7 +2368,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) String() string {
 func (*DiscoveryServiceDeregisterScopedResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[17]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1830,7 +2381,7 @@ func (x *DiscoveryServiceDeregisterScopedResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceDeregisterScopedResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceDeregisterScopedResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{17}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{20}
 }
 
 func (x *DiscoveryServiceDeregisterScopedResponse) GetFound() bool {
@@ -1873,7 +2424,7 @@ type DiscoveryServiceResolveRequest struct {
 
 func (x *DiscoveryServiceResolveRequest) Reset() {
 	*x = DiscoveryServiceResolveRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1885,7 +2436,7 @@ func (x *DiscoveryServiceResolveRequest) String() string {
 func (*DiscoveryServiceResolveRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[18]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1898,7 +2449,7 @@ func (x *DiscoveryServiceResolveRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{18}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{21}
 }
 
 func (x *DiscoveryServiceResolveRequest) GetService() string {
@@ -1956,7 +2507,7 @@ type DiscoveryServiceResolveResponse struct {
 
 func (x *DiscoveryServiceResolveResponse) Reset() {
 	*x = DiscoveryServiceResolveResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -1968,7 +2519,7 @@ func (x *DiscoveryServiceResolveResponse) String() string {
 func (*DiscoveryServiceResolveResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[19]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -1981,7 +2532,7 @@ func (x *DiscoveryServiceResolveResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceResolveResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceResolveResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{19}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{22}
 }
 
 func (x *DiscoveryServiceResolveResponse) GetInstances() []*Instance {
@@ -2045,7 +2596,7 @@ type DiscoveryServiceWatchRequest struct {
 
 func (x *DiscoveryServiceWatchRequest) Reset() {
 	*x = DiscoveryServiceWatchRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2057,7 +2608,7 @@ func (x *DiscoveryServiceWatchRequest) String() string {
 func (*DiscoveryServiceWatchRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[20]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2070,7 +2621,7 @@ func (x *DiscoveryServiceWatchRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{20}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{23}
 }
 
 func (x *DiscoveryServiceWatchRequest) GetService() string {
@@ -2165,7 +2716,7 @@ type DiscoveryServiceWatchResponse struct {
 
 func (x *DiscoveryServiceWatchResponse) Reset() {
 	*x = DiscoveryServiceWatchResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2177,7 +2728,7 @@ func (x *DiscoveryServiceWatchResponse) String() string {
 func (*DiscoveryServiceWatchResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[21]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2190,7 +2741,7 @@ func (x *DiscoveryServiceWatchResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceWatchResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceWatchResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{21}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{24}
 }
 
 func (x *DiscoveryServiceWatchResponse) GetInstances() []*Instance {
@@ -2284,14 +2835,16 @@ type DiscoveryServiceListRequest struct {
 	// Also list the instances at sites that this node cannot reach, which all lookups hide.
 	IncludeUnreachable bool `protobuf:"varint,5,opt,name=include_unreachable,json=includeUnreachable,proto3" json:"include_unreachable,omitempty"`
 	// Only the instance that has this ID among the permanent registrations and the services file of this node. Empty for all.
-	LocalId       string `protobuf:"bytes,6,opt,name=local_id,json=localId,proto3" json:"local_id,omitempty"`
-	unknownFields protoimpl.UnknownFields
-	sizeCache     protoimpl.SizeCache
+	LocalId string `protobuf:"bytes,6,opt,name=local_id,json=localId,proto3" json:"local_id,omitempty"`
+	// Whether to fill each instance's `registrations`.
+	IncludeRegistrations bool `protobuf:"varint,7,opt,name=include_registrations,json=includeRegistrations,proto3" json:"include_registrations,omitempty"`
+	unknownFields        protoimpl.UnknownFields
+	sizeCache            protoimpl.SizeCache
 }
 
 func (x *DiscoveryServiceListRequest) Reset() {
 	*x = DiscoveryServiceListRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2303,7 +2856,7 @@ func (x *DiscoveryServiceListRequest) String() string {
 func (*DiscoveryServiceListRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[22]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2316,7 +2869,7 @@ func (x *DiscoveryServiceListRequest) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{22}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{25}
 }
 
 func (x *DiscoveryServiceListRequest) GetService() string {
@@ -2361,6 +2914,13 @@ func (x *DiscoveryServiceListRequest) GetLocalId() string {
 	return ""
 }
 
+func (x *DiscoveryServiceListRequest) GetIncludeRegistrations() bool {
+	if x != nil {
+		return x.IncludeRegistrations
+	}
+	return false
+}
+
 // Response of List.
 type DiscoveryServiceListResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
@@ -2380,7 +2940,7 @@ type DiscoveryServiceListResponse struct {
 
 func (x *DiscoveryServiceListResponse) Reset() {
 	*x = DiscoveryServiceListResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2392,7 +2952,7 @@ func (x *DiscoveryServiceListResponse) String() string {
 func (*DiscoveryServiceListResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[23]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2405,7 +2965,7 @@ func (x *DiscoveryServiceListResponse) ProtoReflect() protoreflect.Message {
 
 // Deprecated: Use DiscoveryServiceListResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{23}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{26}
 }
 
 func (x *DiscoveryServiceListResponse) GetInstances() []*Instance {
@@ -2459,8 +3019,8 @@ type DiscoveryServiceStartMaintenanceRequest struct {
 	Reason string `protobuf:"bytes,5,opt,name=reason,proto3" json:"reason,omitempty"`
 	// As in Register.
 	Session *Session `protobuf:"bytes,6,opt,name=session,proto3" json:"session,omitempty"`
-	// Only for an instance: also end with its last registration, but not because its node is lost. It does not
-	// shorten a maintenance that was started without it.
+	// Only for an instance with permanent registrations, whose nodes must be running: the maintenance is a check of each of
+	// them, and so ends with them. It does not shorten a maintenance that was started without it.
 	EndsWithInstance bool `protobuf:"varint,7,opt,name=ends_with_instance,json=endsWithInstance,proto3" json:"ends_with_instance,omitempty"`
 	unknownFields    protoimpl.UnknownFields
 	sizeCache        protoimpl.SizeCache
@@ -2468,7 +3028,7 @@ type DiscoveryServiceStartMaintenanceRequest struct {
 
 func (x *DiscoveryServiceStartMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceStartMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2480,7 +3040,7 @@ func (x *DiscoveryServiceStartMaintenanceRequest) String() string {
 func (*DiscoveryServiceStartMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceStartMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[24]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2493,7 +3053,7 @@ func (x *DiscoveryServiceStartMaintenanceRequest) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceStartMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceStartMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{24}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{27}
 }
 
 func (x *DiscoveryServiceStartMaintenanceRequest) GetService() string {
@@ -2560,7 +3120,7 @@ type DiscoveryServiceStartMaintenanceResponse struct {
 
 func (x *DiscoveryServiceStartMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceStartMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[28]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2572,7 +3132,7 @@ func (x *DiscoveryServiceStartMaintenanceResponse) String() string {
 func (*DiscoveryServiceStartMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceStartMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[25]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[28]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2585,7 +3145,7 @@ func (x *DiscoveryServiceStartMaintenanceResponse) ProtoReflect() protoreflect.M
 
 // Deprecated: Use DiscoveryServiceStartMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceStartMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{25}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{28}
 }
 
 func (x *DiscoveryServiceStartMaintenanceResponse) GetMaintenance() *Maintenance {
@@ -2628,7 +3188,7 @@ type DiscoveryServiceEndMaintenanceRequest struct {
 
 func (x *DiscoveryServiceEndMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceEndMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[29]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2640,7 +3200,7 @@ func (x *DiscoveryServiceEndMaintenanceRequest) String() string {
 func (*DiscoveryServiceEndMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceEndMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[26]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[29]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2653,7 +3213,7 @@ func (x *DiscoveryServiceEndMaintenanceRequest) ProtoReflect() protoreflect.Mess
 
 // Deprecated: Use DiscoveryServiceEndMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceEndMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{26}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{29}
 }
 
 func (x *DiscoveryServiceEndMaintenanceRequest) GetService() string {
@@ -2704,7 +3264,7 @@ type DiscoveryServiceEndMaintenanceResponse struct {
 
 func (x *DiscoveryServiceEndMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceEndMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[30]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2716,7 +3276,7 @@ func (x *DiscoveryServiceEndMaintenanceResponse) String() string {
 func (*DiscoveryServiceEndMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceEndMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[27]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[30]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2729,7 +3289,7 @@ func (x *DiscoveryServiceEndMaintenanceResponse) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use DiscoveryServiceEndMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceEndMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{27}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{30}
 }
 
 func (x *DiscoveryServiceEndMaintenanceResponse) GetFound() bool {
@@ -2763,7 +3323,7 @@ type DiscoveryServiceListMaintenanceRequest struct {
 
 func (x *DiscoveryServiceListMaintenanceRequest) Reset() {
 	*x = DiscoveryServiceListMaintenanceRequest{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[28]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[31]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2775,7 +3335,7 @@ func (x *DiscoveryServiceListMaintenanceRequest) String() string {
 func (*DiscoveryServiceListMaintenanceRequest) ProtoMessage() {}
 
 func (x *DiscoveryServiceListMaintenanceRequest) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[28]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[31]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2788,7 +3348,7 @@ func (x *DiscoveryServiceListMaintenanceRequest) ProtoReflect() protoreflect.Mes
 
 // Deprecated: Use DiscoveryServiceListMaintenanceRequest.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListMaintenanceRequest) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{28}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{31}
 }
 
 func (x *DiscoveryServiceListMaintenanceRequest) GetService() string {
@@ -2834,7 +3394,7 @@ type DiscoveryServiceListMaintenanceResponse struct {
 
 func (x *DiscoveryServiceListMaintenanceResponse) Reset() {
 	*x = DiscoveryServiceListMaintenanceResponse{}
-	mi := &file_gossip_v1_discovery_proto_msgTypes[29]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[32]
 	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 	ms.StoreMessageInfo(mi)
 }
@@ -2846,7 +3406,7 @@ func (x *DiscoveryServiceListMaintenanceResponse) String() string {
 func (*DiscoveryServiceListMaintenanceResponse) ProtoMessage() {}
 
 func (x *DiscoveryServiceListMaintenanceResponse) ProtoReflect() protoreflect.Message {
-	mi := &file_gossip_v1_discovery_proto_msgTypes[29]
+	mi := &file_gossip_v1_discovery_proto_msgTypes[32]
 	if x != nil {
 		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
 		if ms.LoadMessageInfo() == nil {
@@ -2859,7 +3419,7 @@ func (x *DiscoveryServiceListMaintenanceResponse) ProtoReflect() protoreflect.Me
 
 // Deprecated: Use DiscoveryServiceListMaintenanceResponse.ProtoReflect.Descriptor instead.
 func (*DiscoveryServiceListMaintenanceResponse) Descriptor() ([]byte, []int) {
-	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{29}
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{32}
 }
 
 func (x *DiscoveryServiceListMaintenanceResponse) GetMaintenances() []*Maintenance {
@@ -2883,11 +3443,387 @@ func (x *DiscoveryServiceListMaintenanceResponse) GetSync() *SyncState {
 	return nil
 }
 
+// Request of RegisterMachineCheck.
+type DiscoveryServiceRegisterMachineCheckRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The check. It needs an `id`, and a port in its `target`, whose host defaults to the node's address.
+	Check         *Check `protobuf:"bytes,1,opt,name=check,proto3" json:"check,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceRegisterMachineCheckRequest) Reset() {
+	*x = DiscoveryServiceRegisterMachineCheckRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[33]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceRegisterMachineCheckRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceRegisterMachineCheckRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceRegisterMachineCheckRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[33]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceRegisterMachineCheckRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceRegisterMachineCheckRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{33}
+}
+
+func (x *DiscoveryServiceRegisterMachineCheckRequest) GetCheck() *Check {
+	if x != nil {
+		return x.Check
+	}
+	return nil
+}
+
+// Response of RegisterMachineCheck.
+type DiscoveryServiceRegisterMachineCheckResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Session token of the write.
+	Session       *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceRegisterMachineCheckResponse) Reset() {
+	*x = DiscoveryServiceRegisterMachineCheckResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[34]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceRegisterMachineCheckResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceRegisterMachineCheckResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceRegisterMachineCheckResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[34]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceRegisterMachineCheckResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceRegisterMachineCheckResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{34}
+}
+
+func (x *DiscoveryServiceRegisterMachineCheckResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// Request of DeregisterMachineCheck.
+type DiscoveryServiceDeregisterMachineCheckRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The check's ID.
+	Id            string `protobuf:"bytes,1,opt,name=id,proto3" json:"id,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceDeregisterMachineCheckRequest) Reset() {
+	*x = DiscoveryServiceDeregisterMachineCheckRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[35]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceDeregisterMachineCheckRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceDeregisterMachineCheckRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceDeregisterMachineCheckRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[35]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceDeregisterMachineCheckRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceDeregisterMachineCheckRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{35}
+}
+
+func (x *DiscoveryServiceDeregisterMachineCheckRequest) GetId() string {
+	if x != nil {
+		return x.Id
+	}
+	return ""
+}
+
+// Response of DeregisterMachineCheck.
+type DiscoveryServiceDeregisterMachineCheckResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// Whether the machine had the check.
+	Found bool `protobuf:"varint,1,opt,name=found,proto3" json:"found,omitempty"`
+	// Session token of the write. Has no dots if there was nothing to remove.
+	Session       *Session `protobuf:"bytes,2,opt,name=session,proto3" json:"session,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceDeregisterMachineCheckResponse) Reset() {
+	*x = DiscoveryServiceDeregisterMachineCheckResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[36]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceDeregisterMachineCheckResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceDeregisterMachineCheckResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceDeregisterMachineCheckResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[36]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceDeregisterMachineCheckResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceDeregisterMachineCheckResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{36}
+}
+
+func (x *DiscoveryServiceDeregisterMachineCheckResponse) GetFound() bool {
+	if x != nil {
+		return x.Found
+	}
+	return false
+}
+
+func (x *DiscoveryServiceDeregisterMachineCheckResponse) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+// Request of ListMachineChecks.
+type DiscoveryServiceListMachineChecksRequest struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The response reflects at least the writes that this session has seen, as in Resolve.
+	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
+	// As in List.
+	PageSize int32 `protobuf:"varint,2,opt,name=page_size,json=pageSize,proto3" json:"page_size,omitempty"`
+	// As in List.
+	PageToken     string `protobuf:"bytes,3,opt,name=page_token,json=pageToken,proto3" json:"page_token,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceListMachineChecksRequest) Reset() {
+	*x = DiscoveryServiceListMachineChecksRequest{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[37]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceListMachineChecksRequest) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceListMachineChecksRequest) ProtoMessage() {}
+
+func (x *DiscoveryServiceListMachineChecksRequest) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[37]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceListMachineChecksRequest.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceListMachineChecksRequest) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{37}
+}
+
+func (x *DiscoveryServiceListMachineChecksRequest) GetSession() *Session {
+	if x != nil {
+		return x.Session
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceListMachineChecksRequest) GetPageSize() int32 {
+	if x != nil {
+		return x.PageSize
+	}
+	return 0
+}
+
+func (x *DiscoveryServiceListMachineChecksRequest) GetPageToken() string {
+	if x != nil {
+		return x.PageToken
+	}
+	return ""
+}
+
+// A check of a node's machine.
+type MachineCheck struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The node.
+	NodeId string `protobuf:"bytes,1,opt,name=node_id,json=nodeId,proto3" json:"node_id,omitempty"`
+	// The last result that the node has published, even if it is down.
+	Check         *CheckResult `protobuf:"bytes,2,opt,name=check,proto3" json:"check,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *MachineCheck) Reset() {
+	*x = MachineCheck{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[38]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *MachineCheck) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*MachineCheck) ProtoMessage() {}
+
+func (x *MachineCheck) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[38]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use MachineCheck.ProtoReflect.Descriptor instead.
+func (*MachineCheck) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{38}
+}
+
+func (x *MachineCheck) GetNodeId() string {
+	if x != nil {
+		return x.NodeId
+	}
+	return ""
+}
+
+func (x *MachineCheck) GetCheck() *CheckResult {
+	if x != nil {
+		return x.Check
+	}
+	return nil
+}
+
+// Response of ListMachineChecks.
+type DiscoveryServiceListMachineChecksResponse struct {
+	state protoimpl.MessageState `protogen:"open.v1"`
+	// The checks.
+	Checks []*MachineCheck `protobuf:"bytes,1,rep,name=checks,proto3" json:"checks,omitempty"`
+	// The token for the next page. Empty on the last page.
+	NextPageToken string `protobuf:"bytes,2,opt,name=next_page_token,json=nextPageToken,proto3" json:"next_page_token,omitempty"`
+	// The node's sync state. Unless `has_synced` is true, checks may be missing because the node does not know them.
+	Sync          *SyncState `protobuf:"bytes,30,opt,name=sync,proto3" json:"sync,omitempty"`
+	unknownFields protoimpl.UnknownFields
+	sizeCache     protoimpl.SizeCache
+}
+
+func (x *DiscoveryServiceListMachineChecksResponse) Reset() {
+	*x = DiscoveryServiceListMachineChecksResponse{}
+	mi := &file_gossip_v1_discovery_proto_msgTypes[39]
+	ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+	ms.StoreMessageInfo(mi)
+}
+
+func (x *DiscoveryServiceListMachineChecksResponse) String() string {
+	return protoimpl.X.MessageStringOf(x)
+}
+
+func (*DiscoveryServiceListMachineChecksResponse) ProtoMessage() {}
+
+func (x *DiscoveryServiceListMachineChecksResponse) ProtoReflect() protoreflect.Message {
+	mi := &file_gossip_v1_discovery_proto_msgTypes[39]
+	if x != nil {
+		ms := protoimpl.X.MessageStateOf(protoimpl.Pointer(x))
+		if ms.LoadMessageInfo() == nil {
+			ms.StoreMessageInfo(mi)
+		}
+		return ms
+	}
+	return mi.MessageOf(x)
+}
+
+// Deprecated: Use DiscoveryServiceListMachineChecksResponse.ProtoReflect.Descriptor instead.
+func (*DiscoveryServiceListMachineChecksResponse) Descriptor() ([]byte, []int) {
+	return file_gossip_v1_discovery_proto_rawDescGZIP(), []int{39}
+}
+
+func (x *DiscoveryServiceListMachineChecksResponse) GetChecks() []*MachineCheck {
+	if x != nil {
+		return x.Checks
+	}
+	return nil
+}
+
+func (x *DiscoveryServiceListMachineChecksResponse) GetNextPageToken() string {
+	if x != nil {
+		return x.NextPageToken
+	}
+	return ""
+}
+
+func (x *DiscoveryServiceListMachineChecksResponse) GetSync() *SyncState {
+	if x != nil {
+		return x.Sync
+	}
+	return nil
+}
+
 var File_gossip_v1_discovery_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\n" +
-	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xa3\v\n" +
+	"\x19gossip/v1/discovery.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xac\f\n" +
 	"\bInstance\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2908,7 +3844,12 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x02ip\x18\x11 \x01(\tR\x02ip\x12!\n" +
 	"\fis_permanent\x18\x12 \x01(\bR\visPermanent\x12\x1d\n" +
 	"\n" +
-	"is_foreign\x18\x13 \x01(\bR\tisForeign\x123\n" +
+	"is_foreign\x18\x13 \x01(\bR\tisForeign\x12\x1f\n" +
+	"\vhas_warning\x18\x14 \x01(\bR\n" +
+	"hasWarning\x12\x1f\n" +
+	"\vis_external\x18\x15 \x01(\bR\n" +
+	"isExternal\x12E\n" +
+	"\rregistrations\x18\x16 \x03(\v2\x1f.gossip.v1.InstanceRegistrationR\rregistrations\x123\n" +
 	"\fstored_check\x18\n" +
 	" \x01(\v2\x10.gossip.v1.CheckR\vstoredCheck\x12&\n" +
 	"\x0fstored_is_local\x18\x1e \x01(\bR\rstoredIsLocal\x12*\n" +
@@ -2929,13 +3870,35 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01\x1a?\n" +
 	"\x11StoredStampsEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01J\x04\b&\x10'R\x13stored_is_from_file\"8\n" +
+	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01J\x04\b&\x10'R\x13stored_is_from_file\"\xb1\x02\n" +
+	"\x14InstanceRegistration\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x17\n" +
+	"\anode_id\x18\x02 \x01(\tR\x06nodeId\x121\n" +
+	"\x06health\x18\x03 \x01(\x0e2\x19.gossip.v1.InstanceHealthR\x06health\x12\x14\n" +
+	"\x05cause\x18\x04 \x01(\tR\x05cause\x12\x1f\n" +
+	"\vhas_warning\x18\x05 \x01(\bR\n" +
+	"hasWarning\x12\x12\n" +
+	"\x04tags\x18\x06 \x03(\tR\x04tags\x12!\n" +
+	"\fis_permanent\x18\a \x01(\bR\visPermanent\x12\x1f\n" +
+	"\vis_external\x18\b \x01(\bR\n" +
+	"isExternal\x12.\n" +
+	"\x06checks\x18\t \x03(\v2\x16.gossip.v1.CheckResultR\x06checks\"\xde\x01\n" +
+	"\vCheckResult\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\x02 \x01(\tR\x04name\x12.\n" +
+	"\x06status\x18\x03 \x01(\x0e2\x16.gossip.v1.CheckStatusR\x06status\x12\x16\n" +
+	"\x06output\x18\x04 \x01(\tR\x06output\x12\x14\n" +
+	"\x05notes\x18\x05 \x01(\tR\x05notes\x12\x12\n" +
+	"\x04kind\x18\x06 \x01(\tR\x04kind\x129\n" +
+	"\n" +
+	"start_time\x18\a \x01(\v2\x1a.google.protobuf.TimestampR\tstartTime\"8\n" +
 	"\fInstanceHold\x12\x12\n" +
 	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
-	"\x05token\x18\x02 \x01(\x04R\x05token\"\xac\x01\n" +
+	"\x05token\x18\x02 \x01(\x04R\x05token\"\xd7\x01\n" +
 	"\vStoredFence\x12=\n" +
 	"\aholders\x18\x01 \x03(\v2#.gossip.v1.StoredFence.HoldersEntryR\aholders\x12\"\n" +
-	"\fderegistered\x18\x02 \x01(\x06R\fderegistered\x1a:\n" +
+	"\fderegistered\x18\x02 \x01(\x06R\fderegistered\x12)\n" +
+	"\x10spares_permanent\x18\x03 \x01(\bR\x0fsparesPermanent\x1a:\n" +
 	"\fHoldersEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\x06R\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\x06R\x05value:\x028\x01\"\xc1\x01\n" +
@@ -2954,7 +3917,7 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\tinstances\x18\x04 \x03(\x06R\tinstances\x12\x12\n" +
 	"\x04host\x18\x05 \x01(\tR\x04host\x12\x1c\n" +
 	"\taddresses\x18\x06 \x03(\tR\taddresses\x12,\n" +
-	"\x12ends_with_instance\x18\a \x01(\bR\x10endsWithInstance\"\xc4\x02\n" +
+	"\x12ends_with_instance\x18\a \x01(\bR\x10endsWithInstance\"\xa3\x06\n" +
 	"\x05Check\x12\x16\n" +
 	"\x06target\x18\x01 \x01(\tR\x06target\x125\n" +
 	"\binterval\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\binterval\x123\n" +
@@ -2962,7 +3925,24 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\bfailures\x18\x04 \x01(\rR\bfailures\x12\x1c\n" +
 	"\tsuccesses\x18\x05 \x01(\rR\tsuccesses\x127\n" +
 	"\theartbeat\x18\x06 \x01(\v2\x19.google.protobuf.DurationR\theartbeat\x12D\n" +
-	"\x10deregister_after\x18\a \x01(\v2\x19.google.protobuf.DurationR\x0fderegisterAfter\"\x93\x04\n" +
+	"\x10deregister_after\x18\a \x01(\v2\x19.google.protobuf.DurationR\x0fderegisterAfter\x12\x0e\n" +
+	"\x02id\x18\b \x01(\tR\x02id\x12\x12\n" +
+	"\x04name\x18\t \x01(\tR\x04name\x12\x14\n" +
+	"\x05notes\x18\n" +
+	" \x01(\tR\x05notes\x12=\n" +
+	"\x0einitial_status\x18\v \x01(\x0e2\x16.gossip.v1.CheckStatusR\rinitialStatus\x12\x16\n" +
+	"\x06method\x18\f \x01(\tR\x06method\x120\n" +
+	"\aheaders\x18\r \x03(\v2\x16.gossip.v1.CheckHeaderR\aheaders\x12\x12\n" +
+	"\x04body\x18\x0e \x01(\tR\x04body\x12+\n" +
+	"\x11follows_redirects\x18\x0f \x01(\bR\x10followsRedirects\x12!\n" +
+	"\fhas_warnings\x18\x10 \x01(\bR\vhasWarnings\x121\n" +
+	"\x14verifies_certificate\x18\x11 \x01(\bR\x13verifiesCertificate\x12#\n" +
+	"\rresolves_host\x18\x12 \x01(\bR\fresolvesHost\x12&\n" +
+	"\x0ftls_server_name\x18\x13 \x01(\tR\rtlsServerName\x126\n" +
+	"\x17failures_before_warning\x18\x14 \x01(\rR\x15failuresBeforeWarning\"7\n" +
+	"\vCheckHeader\x12\x12\n" +
+	"\x04name\x18\x01 \x01(\tR\x04name\x12\x14\n" +
+	"\x05value\x18\x02 \x01(\tR\x05value\"\xfc\x04\n" +
 	"\fRegistration\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
@@ -2978,11 +3958,14 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x11serves_under_hold\x18\v \x01(\bR\x0fservesUnderHold\x12\x0e\n" +
 	"\x02id\x18\f \x01(\tR\x02id\x12A\n" +
 	"\bmetadata\x18\r \x03(\v2%.gossip.v1.Registration.MetadataEntryR\bmetadata\x12\x1b\n" +
-	"\x06weight\x18\x0e \x01(\rH\x00R\x06weight\x88\x01\x01\x1a;\n" +
+	"\x06weight\x18\x0e \x01(\rH\x00R\x06weight\x88\x01\x01\x12(\n" +
+	"\x06checks\x18\x0f \x03(\v2\x10.gossip.v1.CheckR\x06checks\x12*\n" +
+	"\x0ewarning_weight\x18\x10 \x01(\rH\x01R\rwarningWeight\x88\x01\x01\x1a;\n" +
 	"\rMetadataEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
 	"\x05value\x18\x02 \x01(\tR\x05value:\x028\x01B\t\n" +
-	"\a_weight\";\n" +
+	"\a_weightB\x11\n" +
+	"\x0f_warning_weight\";\n" +
 	"\x05Route\x12\x18\n" +
 	"\asources\x18\x01 \x03(\tR\asources\x12\x18\n" +
 	"\atargets\x18\x02 \x03(\tR\atargets\"\xa5\x01\n" +
@@ -2995,21 +3978,26 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\binstance\x18\x01 \x01(\v2\x13.gossip.v1.InstanceR\binstance\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x18\n" +
 	"\astandby\x18\x03 \x01(\bR\astandby\x12(\n" +
-	"\x04sync\x18\x04 \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\xdc\x01\n" +
+	"\x04sync\x18\x04 \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"\x81\x02\n" +
 	"\x1fDiscoveryServiceRegisterRequest\x12;\n" +
 	"\fregistration\x18\x01 \x01(\v2\x17.gossip.v1.RegistrationR\fregistration\x12+\n" +
 	"\x03ttl\x18\x02 \x01(\v2\x19.google.protobuf.DurationR\x03ttl\x12,\n" +
 	"\asession\x18\x03 \x01(\v2\x12.gossip.v1.SessionR\asession\x12!\n" +
-	"\fis_permanent\x18\x04 \x01(\bR\visPermanent\"\x81\x01\n" +
+	"\fis_permanent\x18\x04 \x01(\bR\visPermanent\x12#\n" +
+	"\rexternal_node\x18\x05 \x01(\tR\fexternalNode\"\x81\x01\n" +
 	" DiscoveryServiceRegisterResponse\x12/\n" +
 	"\binstance\x18\x01 \x01(\v2\x13.gossip.v1.InstanceR\binstance\x12,\n" +
-	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xb2\x01\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\xfc\x01\n" +
 	" DiscoveryServiceHeartbeatRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04port\x18\x03 \x01(\rR\x04port\x12,\n" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x18\n" +
-	"\aproblem\x18\x05 \x01(\tR\aproblem\"g\n" +
+	"\aproblem\x18\x05 \x01(\tR\aproblem\x12\x0e\n" +
+	"\x02id\x18\x06 \x01(\tR\x02id\x12\x19\n" +
+	"\bcheck_id\x18\a \x01(\tR\acheckId\x12\x1d\n" +
+	"\n" +
+	"is_warning\x18\b \x01(\bR\tisWarning\"g\n" +
 	"!DiscoveryServiceHeartbeatResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x99\x01\n" +
@@ -3021,14 +4009,15 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\"DiscoveryServiceDeregisterResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1b\n" +
-	"\tlisted_at\x18\x03 \x03(\tR\blistedAt\"\xea\x01\n" +
+	"\tlisted_at\x18\x03 \x03(\tR\blistedAt\"\xfa\x01\n" +
 	"'DiscoveryServiceDeregisterScopedRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x18\n" +
 	"\aaddress\x18\x02 \x01(\tR\aaddress\x12\x12\n" +
 	"\x04port\x18\x03 \x01(\rR\x04port\x12,\n" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x120\n" +
 	"\x05scope\x18\x05 \x01(\x0e2\x1a.gossip.v1.DeregisterScopeR\x05scope\x12\x17\n" +
-	"\anode_id\x18\x06 \x01(\tR\x06nodeId\"\x8b\x01\n" +
+	"\anode_id\x18\x06 \x01(\tR\x06nodeId\x12\x0e\n" +
+	"\x02id\x18\a \x01(\tR\x02id\"\x8b\x01\n" +
 	"(DiscoveryServiceDeregisterScopedResponse\x12\x14\n" +
 	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
 	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1b\n" +
@@ -3071,7 +4060,7 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"zone_ranks\x18* \x03(\v27.gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntryR\tzoneRanks\x1a<\n" +
 	"\x0eZoneRanksEntry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12\x14\n" +
-	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xed\x01\n" +
+	"\x05value\x18\x02 \x01(\rR\x05value:\x028\x01\"\xa2\x02\n" +
 	"\x1bDiscoveryServiceListRequest\x12\x18\n" +
 	"\aservice\x18\x01 \x01(\tR\aservice\x12\x1b\n" +
 	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
@@ -3079,7 +4068,8 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"page_token\x18\x03 \x01(\tR\tpageToken\x12,\n" +
 	"\asession\x18\x04 \x01(\v2\x12.gossip.v1.SessionR\asession\x12/\n" +
 	"\x13include_unreachable\x18\x05 \x01(\bR\x12includeUnreachable\x12\x19\n" +
-	"\blocal_id\x18\x06 \x01(\tR\alocalId\"\xe6\x01\n" +
+	"\blocal_id\x18\x06 \x01(\tR\alocalId\x123\n" +
+	"\x15include_registrations\x18\a \x01(\bR\x14includeRegistrations\"\xe6\x01\n" +
 	"\x1cDiscoveryServiceListResponse\x121\n" +
 	"\tinstances\x18\x01 \x03(\v2\x13.gossip.v1.InstanceR\tinstances\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
@@ -3116,6 +4106,27 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"'DiscoveryServiceListMaintenanceResponse\x12:\n" +
 	"\fmaintenances\x18\x01 \x03(\v2\x16.gossip.v1.MaintenanceR\fmaintenances\x12&\n" +
 	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
+	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync\"U\n" +
+	"+DiscoveryServiceRegisterMachineCheckRequest\x12&\n" +
+	"\x05check\x18\x01 \x01(\v2\x10.gossip.v1.CheckR\x05check\"\\\n" +
+	",DiscoveryServiceRegisterMachineCheckResponse\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\"?\n" +
+	"-DiscoveryServiceDeregisterMachineCheckRequest\x12\x0e\n" +
+	"\x02id\x18\x01 \x01(\tR\x02id\"t\n" +
+	".DiscoveryServiceDeregisterMachineCheckResponse\x12\x14\n" +
+	"\x05found\x18\x01 \x01(\bR\x05found\x12,\n" +
+	"\asession\x18\x02 \x01(\v2\x12.gossip.v1.SessionR\asession\"\x94\x01\n" +
+	"(DiscoveryServiceListMachineChecksRequest\x12,\n" +
+	"\asession\x18\x01 \x01(\v2\x12.gossip.v1.SessionR\asession\x12\x1b\n" +
+	"\tpage_size\x18\x02 \x01(\x05R\bpageSize\x12\x1d\n" +
+	"\n" +
+	"page_token\x18\x03 \x01(\tR\tpageToken\"U\n" +
+	"\fMachineCheck\x12\x17\n" +
+	"\anode_id\x18\x01 \x01(\tR\x06nodeId\x12,\n" +
+	"\x05check\x18\x02 \x01(\v2\x16.gossip.v1.CheckResultR\x05check\"\xae\x01\n" +
+	")DiscoveryServiceListMachineChecksResponse\x12/\n" +
+	"\x06checks\x18\x01 \x03(\v2\x17.gossip.v1.MachineCheckR\x06checks\x12&\n" +
+	"\x0fnext_page_token\x18\x02 \x01(\tR\rnextPageToken\x12(\n" +
 	"\x04sync\x18\x1e \x01(\v2\x14.gossip.v1.SyncStateR\x04sync*\xcd\x01\n" +
 	"\x0eInstanceHealth\x12\x1f\n" +
 	"\x1bINSTANCE_HEALTH_UNSPECIFIED\x10\x00\x12\x1b\n" +
@@ -3128,12 +4139,16 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x1aINSTANCE_CAUSE_UNSPECIFIED\x10\x00\x12\x1d\n" +
 	"\x19INSTANCE_CAUSE_UNVERIFIED\x10\x01\x12\x1c\n" +
 	"\x18INSTANCE_CAUSE_WITHDRAWN\x10\x02\x12\x1b\n" +
-	"\x17INSTANCE_CAUSE_VANISHED\x10\x03*h\n" +
+	"\x17INSTANCE_CAUSE_VANISHED\x10\x03*z\n" +
+	"\vCheckStatus\x12\x1c\n" +
+	"\x18CHECK_STATUS_UNSPECIFIED\x10\x00\x12\x18\n" +
+	"\x14CHECK_STATUS_PASSING\x10\x01\x12\x18\n" +
+	"\x14CHECK_STATUS_WARNING\x10\x02\x12\x19\n" +
+	"\x15CHECK_STATUS_CRITICAL\x10\x03*h\n" +
 	"\x0fDeregisterScope\x12 \n" +
 	"\x1cDEREGISTER_SCOPE_UNSPECIFIED\x10\x00\x12\x19\n" +
 	"\x15DEREGISTER_SCOPE_NODE\x10\x01\x12\x18\n" +
-	"\x14DEREGISTER_SCOPE_ALL\x10\x022\x9a\n" +
-	"\n" +
+	"\x14DEREGISTER_SCOPE_ALL\x10\x022\xd3\r\n" +
 	"\x10DiscoveryService\x12c\n" +
 	"\x04Hold\x12&.gossip.v1.DiscoveryServiceHoldRequest\x1a'.gossip.v1.DiscoveryServiceHoldResponse\"\b\xf2\xe6&\x04\b\t\x10\x020\x01\x12m\n" +
 	"\bRegister\x12*.gossip.v1.DiscoveryServiceRegisterRequest\x1a+.gossip.v1.DiscoveryServiceRegisterResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12p\n" +
@@ -3150,6 +4165,10 @@ const file_gossip_v1_discovery_proto_rawDesc = "" +
 	"\x10StartMaintenance\x122.gossip.v1.DiscoveryServiceStartMaintenanceRequest\x1a3.gossip.v1.DiscoveryServiceStartMaintenanceResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x7f\n" +
 	"\x0eEndMaintenance\x120.gossip.v1.DiscoveryServiceEndMaintenanceRequest\x1a1.gossip.v1.DiscoveryServiceEndMaintenanceResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x82\x01\n" +
 	"\x0fListMaintenance\x121.gossip.v1.DiscoveryServiceListMaintenanceRequest\x1a2.gossip.v1.DiscoveryServiceListMaintenanceResponse\"\b\xf2\xe6&\x04\b\n" +
+	"\x10\x01\x12\x91\x01\n" +
+	"\x14RegisterMachineCheck\x126.gossip.v1.DiscoveryServiceRegisterMachineCheckRequest\x1a7.gossip.v1.DiscoveryServiceRegisterMachineCheckResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x97\x01\n" +
+	"\x16DeregisterMachineCheck\x128.gossip.v1.DiscoveryServiceDeregisterMachineCheckRequest\x1a9.gossip.v1.DiscoveryServiceDeregisterMachineCheckResponse\"\b\xf2\xe6&\x04\b\t\x10\x02\x12\x88\x01\n" +
+	"\x11ListMachineChecks\x123.gossip.v1.DiscoveryServiceListMachineChecksRequest\x1a4.gossip.v1.DiscoveryServiceListMachineChecksResponse\"\b\xf2\xe6&\x04\b\n" +
 	"\x10\x01BZ\n" +
 	"\fio.gossip.v1P\x01Z<github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1;gossipv1\xaa\x02\tGossip.V1b\x06proto3"
 
@@ -3165,136 +4184,168 @@ func file_gossip_v1_discovery_proto_rawDescGZIP() []byte {
 	return file_gossip_v1_discovery_proto_rawDescData
 }
 
-var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 3)
-var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 35)
+var file_gossip_v1_discovery_proto_enumTypes = make([]protoimpl.EnumInfo, 4)
+var file_gossip_v1_discovery_proto_msgTypes = make([]protoimpl.MessageInfo, 45)
 var file_gossip_v1_discovery_proto_goTypes = []any{
-	(InstanceHealth)(0),                              // 0: gossip.v1.InstanceHealth
-	(InstanceCause)(0),                               // 1: gossip.v1.InstanceCause
-	(DeregisterScope)(0),                             // 2: gossip.v1.DeregisterScope
-	(*Instance)(nil),                                 // 3: gossip.v1.Instance
-	(*InstanceHold)(nil),                             // 4: gossip.v1.InstanceHold
-	(*StoredFence)(nil),                              // 5: gossip.v1.StoredFence
-	(*Maintenance)(nil),                              // 6: gossip.v1.Maintenance
-	(*StoredMaintenance)(nil),                        // 7: gossip.v1.StoredMaintenance
-	(*Check)(nil),                                    // 8: gossip.v1.Check
-	(*Registration)(nil),                             // 9: gossip.v1.Registration
-	(*Route)(nil),                                    // 10: gossip.v1.Route
-	(*DiscoveryServiceHoldRequest)(nil),              // 11: gossip.v1.DiscoveryServiceHoldRequest
-	(*DiscoveryServiceHoldResponse)(nil),             // 12: gossip.v1.DiscoveryServiceHoldResponse
-	(*DiscoveryServiceRegisterRequest)(nil),          // 13: gossip.v1.DiscoveryServiceRegisterRequest
-	(*DiscoveryServiceRegisterResponse)(nil),         // 14: gossip.v1.DiscoveryServiceRegisterResponse
-	(*DiscoveryServiceHeartbeatRequest)(nil),         // 15: gossip.v1.DiscoveryServiceHeartbeatRequest
-	(*DiscoveryServiceHeartbeatResponse)(nil),        // 16: gossip.v1.DiscoveryServiceHeartbeatResponse
-	(*DiscoveryServiceDeregisterRequest)(nil),        // 17: gossip.v1.DiscoveryServiceDeregisterRequest
-	(*DiscoveryServiceDeregisterResponse)(nil),       // 18: gossip.v1.DiscoveryServiceDeregisterResponse
-	(*DiscoveryServiceDeregisterScopedRequest)(nil),  // 19: gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	(*DiscoveryServiceDeregisterScopedResponse)(nil), // 20: gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	(*DiscoveryServiceResolveRequest)(nil),           // 21: gossip.v1.DiscoveryServiceResolveRequest
-	(*DiscoveryServiceResolveResponse)(nil),          // 22: gossip.v1.DiscoveryServiceResolveResponse
-	(*DiscoveryServiceWatchRequest)(nil),             // 23: gossip.v1.DiscoveryServiceWatchRequest
-	(*DiscoveryServiceWatchResponse)(nil),            // 24: gossip.v1.DiscoveryServiceWatchResponse
-	(*DiscoveryServiceListRequest)(nil),              // 25: gossip.v1.DiscoveryServiceListRequest
-	(*DiscoveryServiceListResponse)(nil),             // 26: gossip.v1.DiscoveryServiceListResponse
-	(*DiscoveryServiceStartMaintenanceRequest)(nil),  // 27: gossip.v1.DiscoveryServiceStartMaintenanceRequest
-	(*DiscoveryServiceStartMaintenanceResponse)(nil), // 28: gossip.v1.DiscoveryServiceStartMaintenanceResponse
-	(*DiscoveryServiceEndMaintenanceRequest)(nil),    // 29: gossip.v1.DiscoveryServiceEndMaintenanceRequest
-	(*DiscoveryServiceEndMaintenanceResponse)(nil),   // 30: gossip.v1.DiscoveryServiceEndMaintenanceResponse
-	(*DiscoveryServiceListMaintenanceRequest)(nil),   // 31: gossip.v1.DiscoveryServiceListMaintenanceRequest
-	(*DiscoveryServiceListMaintenanceResponse)(nil),  // 32: gossip.v1.DiscoveryServiceListMaintenanceResponse
-	nil,                           // 33: gossip.v1.Instance.MetadataEntry
-	nil,                           // 34: gossip.v1.Instance.StoredStampsEntry
-	nil,                           // 35: gossip.v1.StoredFence.HoldersEntry
-	nil,                           // 36: gossip.v1.Registration.MetadataEntry
-	nil,                           // 37: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	(*durationpb.Duration)(nil),   // 38: google.protobuf.Duration
-	(*timestamppb.Timestamp)(nil), // 39: google.protobuf.Timestamp
-	(*Session)(nil),               // 40: gossip.v1.Session
-	(*SyncState)(nil),             // 41: gossip.v1.SyncState
+	(InstanceHealth)(0),                                    // 0: gossip.v1.InstanceHealth
+	(InstanceCause)(0),                                     // 1: gossip.v1.InstanceCause
+	(CheckStatus)(0),                                       // 2: gossip.v1.CheckStatus
+	(DeregisterScope)(0),                                   // 3: gossip.v1.DeregisterScope
+	(*Instance)(nil),                                       // 4: gossip.v1.Instance
+	(*InstanceRegistration)(nil),                           // 5: gossip.v1.InstanceRegistration
+	(*CheckResult)(nil),                                    // 6: gossip.v1.CheckResult
+	(*InstanceHold)(nil),                                   // 7: gossip.v1.InstanceHold
+	(*StoredFence)(nil),                                    // 8: gossip.v1.StoredFence
+	(*Maintenance)(nil),                                    // 9: gossip.v1.Maintenance
+	(*StoredMaintenance)(nil),                              // 10: gossip.v1.StoredMaintenance
+	(*Check)(nil),                                          // 11: gossip.v1.Check
+	(*CheckHeader)(nil),                                    // 12: gossip.v1.CheckHeader
+	(*Registration)(nil),                                   // 13: gossip.v1.Registration
+	(*Route)(nil),                                          // 14: gossip.v1.Route
+	(*DiscoveryServiceHoldRequest)(nil),                    // 15: gossip.v1.DiscoveryServiceHoldRequest
+	(*DiscoveryServiceHoldResponse)(nil),                   // 16: gossip.v1.DiscoveryServiceHoldResponse
+	(*DiscoveryServiceRegisterRequest)(nil),                // 17: gossip.v1.DiscoveryServiceRegisterRequest
+	(*DiscoveryServiceRegisterResponse)(nil),               // 18: gossip.v1.DiscoveryServiceRegisterResponse
+	(*DiscoveryServiceHeartbeatRequest)(nil),               // 19: gossip.v1.DiscoveryServiceHeartbeatRequest
+	(*DiscoveryServiceHeartbeatResponse)(nil),              // 20: gossip.v1.DiscoveryServiceHeartbeatResponse
+	(*DiscoveryServiceDeregisterRequest)(nil),              // 21: gossip.v1.DiscoveryServiceDeregisterRequest
+	(*DiscoveryServiceDeregisterResponse)(nil),             // 22: gossip.v1.DiscoveryServiceDeregisterResponse
+	(*DiscoveryServiceDeregisterScopedRequest)(nil),        // 23: gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	(*DiscoveryServiceDeregisterScopedResponse)(nil),       // 24: gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	(*DiscoveryServiceResolveRequest)(nil),                 // 25: gossip.v1.DiscoveryServiceResolveRequest
+	(*DiscoveryServiceResolveResponse)(nil),                // 26: gossip.v1.DiscoveryServiceResolveResponse
+	(*DiscoveryServiceWatchRequest)(nil),                   // 27: gossip.v1.DiscoveryServiceWatchRequest
+	(*DiscoveryServiceWatchResponse)(nil),                  // 28: gossip.v1.DiscoveryServiceWatchResponse
+	(*DiscoveryServiceListRequest)(nil),                    // 29: gossip.v1.DiscoveryServiceListRequest
+	(*DiscoveryServiceListResponse)(nil),                   // 30: gossip.v1.DiscoveryServiceListResponse
+	(*DiscoveryServiceStartMaintenanceRequest)(nil),        // 31: gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	(*DiscoveryServiceStartMaintenanceResponse)(nil),       // 32: gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	(*DiscoveryServiceEndMaintenanceRequest)(nil),          // 33: gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	(*DiscoveryServiceEndMaintenanceResponse)(nil),         // 34: gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	(*DiscoveryServiceListMaintenanceRequest)(nil),         // 35: gossip.v1.DiscoveryServiceListMaintenanceRequest
+	(*DiscoveryServiceListMaintenanceResponse)(nil),        // 36: gossip.v1.DiscoveryServiceListMaintenanceResponse
+	(*DiscoveryServiceRegisterMachineCheckRequest)(nil),    // 37: gossip.v1.DiscoveryServiceRegisterMachineCheckRequest
+	(*DiscoveryServiceRegisterMachineCheckResponse)(nil),   // 38: gossip.v1.DiscoveryServiceRegisterMachineCheckResponse
+	(*DiscoveryServiceDeregisterMachineCheckRequest)(nil),  // 39: gossip.v1.DiscoveryServiceDeregisterMachineCheckRequest
+	(*DiscoveryServiceDeregisterMachineCheckResponse)(nil), // 40: gossip.v1.DiscoveryServiceDeregisterMachineCheckResponse
+	(*DiscoveryServiceListMachineChecksRequest)(nil),       // 41: gossip.v1.DiscoveryServiceListMachineChecksRequest
+	(*MachineCheck)(nil),                                   // 42: gossip.v1.MachineCheck
+	(*DiscoveryServiceListMachineChecksResponse)(nil),      // 43: gossip.v1.DiscoveryServiceListMachineChecksResponse
+	nil,                           // 44: gossip.v1.Instance.MetadataEntry
+	nil,                           // 45: gossip.v1.Instance.StoredStampsEntry
+	nil,                           // 46: gossip.v1.StoredFence.HoldersEntry
+	nil,                           // 47: gossip.v1.Registration.MetadataEntry
+	nil,                           // 48: gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	(*durationpb.Duration)(nil),   // 49: google.protobuf.Duration
+	(*timestamppb.Timestamp)(nil), // 50: google.protobuf.Timestamp
+	(*Session)(nil),               // 51: gossip.v1.Session
+	(*SyncState)(nil),             // 52: gossip.v1.SyncState
 }
 var file_gossip_v1_discovery_proto_depIdxs = []int32{
 	0,  // 0: gossip.v1.Instance.health:type_name -> gossip.v1.InstanceHealth
 	1,  // 1: gossip.v1.Instance.cause_code:type_name -> gossip.v1.InstanceCause
-	38, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
-	6,  // 3: gossip.v1.Instance.maintenance:type_name -> gossip.v1.Maintenance
-	4,  // 4: gossip.v1.Instance.hold:type_name -> gossip.v1.InstanceHold
-	33, // 5: gossip.v1.Instance.metadata:type_name -> gossip.v1.Instance.MetadataEntry
-	8,  // 6: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
-	34, // 7: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
-	0,  // 8: gossip.v1.Instance.stored_health:type_name -> gossip.v1.InstanceHealth
-	4,  // 9: gossip.v1.Instance.stored_more_holds:type_name -> gossip.v1.InstanceHold
-	35, // 10: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
-	39, // 11: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
-	6,  // 12: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
-	38, // 13: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
-	38, // 14: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
-	38, // 15: gossip.v1.Check.heartbeat:type_name -> google.protobuf.Duration
-	38, // 16: gossip.v1.Check.deregister_after:type_name -> google.protobuf.Duration
-	8,  // 17: gossip.v1.Registration.check:type_name -> gossip.v1.Check
-	10, // 18: gossip.v1.Registration.route:type_name -> gossip.v1.Route
-	4,  // 19: gossip.v1.Registration.hold:type_name -> gossip.v1.InstanceHold
-	36, // 20: gossip.v1.Registration.metadata:type_name -> gossip.v1.Registration.MetadataEntry
-	9,  // 21: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
-	3,  // 22: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
-	40, // 23: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
-	41, // 24: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
-	9,  // 25: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
-	38, // 26: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
-	40, // 27: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
-	3,  // 28: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
-	40, // 29: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
-	40, // 30: gossip.v1.DiscoveryServiceHeartbeatRequest.session:type_name -> gossip.v1.Session
-	40, // 31: gossip.v1.DiscoveryServiceHeartbeatResponse.session:type_name -> gossip.v1.Session
-	40, // 32: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
-	40, // 33: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
-	40, // 34: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
-	2,  // 35: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
-	40, // 36: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
-	40, // 37: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
-	3,  // 38: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
-	41, // 39: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
-	40, // 40: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
-	3,  // 41: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
-	41, // 42: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
-	3,  // 43: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
-	37, // 44: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
-	40, // 45: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
-	3,  // 46: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
-	41, // 47: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
-	40, // 48: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
-	6,  // 49: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
-	40, // 50: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
-	40, // 51: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
-	40, // 52: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
-	40, // 53: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
-	6,  // 54: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
-	41, // 55: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
-	11, // 56: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
-	13, // 57: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
-	15, // 58: gossip.v1.DiscoveryService.Heartbeat:input_type -> gossip.v1.DiscoveryServiceHeartbeatRequest
-	17, // 59: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
-	19, // 60: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
-	21, // 61: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
-	23, // 62: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
-	25, // 63: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
-	27, // 64: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
-	29, // 65: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
-	31, // 66: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
-	12, // 67: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
-	14, // 68: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
-	16, // 69: gossip.v1.DiscoveryService.Heartbeat:output_type -> gossip.v1.DiscoveryServiceHeartbeatResponse
-	18, // 70: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
-	20, // 71: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
-	22, // 72: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
-	24, // 73: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
-	26, // 74: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
-	28, // 75: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
-	30, // 76: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
-	32, // 77: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
-	67, // [67:78] is the sub-list for method output_type
-	56, // [56:67] is the sub-list for method input_type
-	56, // [56:56] is the sub-list for extension type_name
-	56, // [56:56] is the sub-list for extension extendee
-	0,  // [0:56] is the sub-list for field type_name
+	49, // 2: gossip.v1.Instance.ttl:type_name -> google.protobuf.Duration
+	9,  // 3: gossip.v1.Instance.maintenance:type_name -> gossip.v1.Maintenance
+	7,  // 4: gossip.v1.Instance.hold:type_name -> gossip.v1.InstanceHold
+	44, // 5: gossip.v1.Instance.metadata:type_name -> gossip.v1.Instance.MetadataEntry
+	5,  // 6: gossip.v1.Instance.registrations:type_name -> gossip.v1.InstanceRegistration
+	11, // 7: gossip.v1.Instance.stored_check:type_name -> gossip.v1.Check
+	45, // 8: gossip.v1.Instance.stored_stamps:type_name -> gossip.v1.Instance.StoredStampsEntry
+	0,  // 9: gossip.v1.Instance.stored_health:type_name -> gossip.v1.InstanceHealth
+	7,  // 10: gossip.v1.Instance.stored_more_holds:type_name -> gossip.v1.InstanceHold
+	0,  // 11: gossip.v1.InstanceRegistration.health:type_name -> gossip.v1.InstanceHealth
+	6,  // 12: gossip.v1.InstanceRegistration.checks:type_name -> gossip.v1.CheckResult
+	2,  // 13: gossip.v1.CheckResult.status:type_name -> gossip.v1.CheckStatus
+	50, // 14: gossip.v1.CheckResult.start_time:type_name -> google.protobuf.Timestamp
+	46, // 15: gossip.v1.StoredFence.holders:type_name -> gossip.v1.StoredFence.HoldersEntry
+	50, // 16: gossip.v1.Maintenance.start_time:type_name -> google.protobuf.Timestamp
+	9,  // 17: gossip.v1.StoredMaintenance.maintenance:type_name -> gossip.v1.Maintenance
+	49, // 18: gossip.v1.Check.interval:type_name -> google.protobuf.Duration
+	49, // 19: gossip.v1.Check.timeout:type_name -> google.protobuf.Duration
+	49, // 20: gossip.v1.Check.heartbeat:type_name -> google.protobuf.Duration
+	49, // 21: gossip.v1.Check.deregister_after:type_name -> google.protobuf.Duration
+	2,  // 22: gossip.v1.Check.initial_status:type_name -> gossip.v1.CheckStatus
+	12, // 23: gossip.v1.Check.headers:type_name -> gossip.v1.CheckHeader
+	11, // 24: gossip.v1.Registration.check:type_name -> gossip.v1.Check
+	14, // 25: gossip.v1.Registration.route:type_name -> gossip.v1.Route
+	7,  // 26: gossip.v1.Registration.hold:type_name -> gossip.v1.InstanceHold
+	47, // 27: gossip.v1.Registration.metadata:type_name -> gossip.v1.Registration.MetadataEntry
+	11, // 28: gossip.v1.Registration.checks:type_name -> gossip.v1.Check
+	13, // 29: gossip.v1.DiscoveryServiceHoldRequest.registration:type_name -> gossip.v1.Registration
+	4,  // 30: gossip.v1.DiscoveryServiceHoldResponse.instance:type_name -> gossip.v1.Instance
+	51, // 31: gossip.v1.DiscoveryServiceHoldResponse.session:type_name -> gossip.v1.Session
+	52, // 32: gossip.v1.DiscoveryServiceHoldResponse.sync:type_name -> gossip.v1.SyncState
+	13, // 33: gossip.v1.DiscoveryServiceRegisterRequest.registration:type_name -> gossip.v1.Registration
+	49, // 34: gossip.v1.DiscoveryServiceRegisterRequest.ttl:type_name -> google.protobuf.Duration
+	51, // 35: gossip.v1.DiscoveryServiceRegisterRequest.session:type_name -> gossip.v1.Session
+	4,  // 36: gossip.v1.DiscoveryServiceRegisterResponse.instance:type_name -> gossip.v1.Instance
+	51, // 37: gossip.v1.DiscoveryServiceRegisterResponse.session:type_name -> gossip.v1.Session
+	51, // 38: gossip.v1.DiscoveryServiceHeartbeatRequest.session:type_name -> gossip.v1.Session
+	51, // 39: gossip.v1.DiscoveryServiceHeartbeatResponse.session:type_name -> gossip.v1.Session
+	51, // 40: gossip.v1.DiscoveryServiceDeregisterRequest.session:type_name -> gossip.v1.Session
+	51, // 41: gossip.v1.DiscoveryServiceDeregisterResponse.session:type_name -> gossip.v1.Session
+	51, // 42: gossip.v1.DiscoveryServiceDeregisterScopedRequest.session:type_name -> gossip.v1.Session
+	3,  // 43: gossip.v1.DiscoveryServiceDeregisterScopedRequest.scope:type_name -> gossip.v1.DeregisterScope
+	51, // 44: gossip.v1.DiscoveryServiceDeregisterScopedResponse.session:type_name -> gossip.v1.Session
+	51, // 45: gossip.v1.DiscoveryServiceResolveRequest.session:type_name -> gossip.v1.Session
+	4,  // 46: gossip.v1.DiscoveryServiceResolveResponse.instances:type_name -> gossip.v1.Instance
+	52, // 47: gossip.v1.DiscoveryServiceResolveResponse.sync:type_name -> gossip.v1.SyncState
+	51, // 48: gossip.v1.DiscoveryServiceWatchRequest.session:type_name -> gossip.v1.Session
+	4,  // 49: gossip.v1.DiscoveryServiceWatchResponse.instances:type_name -> gossip.v1.Instance
+	52, // 50: gossip.v1.DiscoveryServiceWatchResponse.sync:type_name -> gossip.v1.SyncState
+	4,  // 51: gossip.v1.DiscoveryServiceWatchResponse.removed:type_name -> gossip.v1.Instance
+	48, // 52: gossip.v1.DiscoveryServiceWatchResponse.zone_ranks:type_name -> gossip.v1.DiscoveryServiceWatchResponse.ZoneRanksEntry
+	51, // 53: gossip.v1.DiscoveryServiceListRequest.session:type_name -> gossip.v1.Session
+	4,  // 54: gossip.v1.DiscoveryServiceListResponse.instances:type_name -> gossip.v1.Instance
+	52, // 55: gossip.v1.DiscoveryServiceListResponse.sync:type_name -> gossip.v1.SyncState
+	51, // 56: gossip.v1.DiscoveryServiceStartMaintenanceRequest.session:type_name -> gossip.v1.Session
+	9,  // 57: gossip.v1.DiscoveryServiceStartMaintenanceResponse.maintenance:type_name -> gossip.v1.Maintenance
+	51, // 58: gossip.v1.DiscoveryServiceStartMaintenanceResponse.session:type_name -> gossip.v1.Session
+	51, // 59: gossip.v1.DiscoveryServiceEndMaintenanceRequest.session:type_name -> gossip.v1.Session
+	51, // 60: gossip.v1.DiscoveryServiceEndMaintenanceResponse.session:type_name -> gossip.v1.Session
+	51, // 61: gossip.v1.DiscoveryServiceListMaintenanceRequest.session:type_name -> gossip.v1.Session
+	9,  // 62: gossip.v1.DiscoveryServiceListMaintenanceResponse.maintenances:type_name -> gossip.v1.Maintenance
+	52, // 63: gossip.v1.DiscoveryServiceListMaintenanceResponse.sync:type_name -> gossip.v1.SyncState
+	11, // 64: gossip.v1.DiscoveryServiceRegisterMachineCheckRequest.check:type_name -> gossip.v1.Check
+	51, // 65: gossip.v1.DiscoveryServiceRegisterMachineCheckResponse.session:type_name -> gossip.v1.Session
+	51, // 66: gossip.v1.DiscoveryServiceDeregisterMachineCheckResponse.session:type_name -> gossip.v1.Session
+	51, // 67: gossip.v1.DiscoveryServiceListMachineChecksRequest.session:type_name -> gossip.v1.Session
+	6,  // 68: gossip.v1.MachineCheck.check:type_name -> gossip.v1.CheckResult
+	42, // 69: gossip.v1.DiscoveryServiceListMachineChecksResponse.checks:type_name -> gossip.v1.MachineCheck
+	52, // 70: gossip.v1.DiscoveryServiceListMachineChecksResponse.sync:type_name -> gossip.v1.SyncState
+	15, // 71: gossip.v1.DiscoveryService.Hold:input_type -> gossip.v1.DiscoveryServiceHoldRequest
+	17, // 72: gossip.v1.DiscoveryService.Register:input_type -> gossip.v1.DiscoveryServiceRegisterRequest
+	19, // 73: gossip.v1.DiscoveryService.Heartbeat:input_type -> gossip.v1.DiscoveryServiceHeartbeatRequest
+	21, // 74: gossip.v1.DiscoveryService.Deregister:input_type -> gossip.v1.DiscoveryServiceDeregisterRequest
+	23, // 75: gossip.v1.DiscoveryService.DeregisterScoped:input_type -> gossip.v1.DiscoveryServiceDeregisterScopedRequest
+	25, // 76: gossip.v1.DiscoveryService.Resolve:input_type -> gossip.v1.DiscoveryServiceResolveRequest
+	27, // 77: gossip.v1.DiscoveryService.Watch:input_type -> gossip.v1.DiscoveryServiceWatchRequest
+	29, // 78: gossip.v1.DiscoveryService.List:input_type -> gossip.v1.DiscoveryServiceListRequest
+	31, // 79: gossip.v1.DiscoveryService.StartMaintenance:input_type -> gossip.v1.DiscoveryServiceStartMaintenanceRequest
+	33, // 80: gossip.v1.DiscoveryService.EndMaintenance:input_type -> gossip.v1.DiscoveryServiceEndMaintenanceRequest
+	35, // 81: gossip.v1.DiscoveryService.ListMaintenance:input_type -> gossip.v1.DiscoveryServiceListMaintenanceRequest
+	37, // 82: gossip.v1.DiscoveryService.RegisterMachineCheck:input_type -> gossip.v1.DiscoveryServiceRegisterMachineCheckRequest
+	39, // 83: gossip.v1.DiscoveryService.DeregisterMachineCheck:input_type -> gossip.v1.DiscoveryServiceDeregisterMachineCheckRequest
+	41, // 84: gossip.v1.DiscoveryService.ListMachineChecks:input_type -> gossip.v1.DiscoveryServiceListMachineChecksRequest
+	16, // 85: gossip.v1.DiscoveryService.Hold:output_type -> gossip.v1.DiscoveryServiceHoldResponse
+	18, // 86: gossip.v1.DiscoveryService.Register:output_type -> gossip.v1.DiscoveryServiceRegisterResponse
+	20, // 87: gossip.v1.DiscoveryService.Heartbeat:output_type -> gossip.v1.DiscoveryServiceHeartbeatResponse
+	22, // 88: gossip.v1.DiscoveryService.Deregister:output_type -> gossip.v1.DiscoveryServiceDeregisterResponse
+	24, // 89: gossip.v1.DiscoveryService.DeregisterScoped:output_type -> gossip.v1.DiscoveryServiceDeregisterScopedResponse
+	26, // 90: gossip.v1.DiscoveryService.Resolve:output_type -> gossip.v1.DiscoveryServiceResolveResponse
+	28, // 91: gossip.v1.DiscoveryService.Watch:output_type -> gossip.v1.DiscoveryServiceWatchResponse
+	30, // 92: gossip.v1.DiscoveryService.List:output_type -> gossip.v1.DiscoveryServiceListResponse
+	32, // 93: gossip.v1.DiscoveryService.StartMaintenance:output_type -> gossip.v1.DiscoveryServiceStartMaintenanceResponse
+	34, // 94: gossip.v1.DiscoveryService.EndMaintenance:output_type -> gossip.v1.DiscoveryServiceEndMaintenanceResponse
+	36, // 95: gossip.v1.DiscoveryService.ListMaintenance:output_type -> gossip.v1.DiscoveryServiceListMaintenanceResponse
+	38, // 96: gossip.v1.DiscoveryService.RegisterMachineCheck:output_type -> gossip.v1.DiscoveryServiceRegisterMachineCheckResponse
+	40, // 97: gossip.v1.DiscoveryService.DeregisterMachineCheck:output_type -> gossip.v1.DiscoveryServiceDeregisterMachineCheckResponse
+	43, // 98: gossip.v1.DiscoveryService.ListMachineChecks:output_type -> gossip.v1.DiscoveryServiceListMachineChecksResponse
+	85, // [85:99] is the sub-list for method output_type
+	71, // [71:85] is the sub-list for method input_type
+	71, // [71:71] is the sub-list for extension type_name
+	71, // [71:71] is the sub-list for extension extendee
+	0,  // [0:71] is the sub-list for field type_name
 }
 
 func init() { file_gossip_v1_discovery_proto_init() }
@@ -3303,14 +4354,14 @@ func file_gossip_v1_discovery_proto_init() {
 		return
 	}
 	file_gossip_v1_common_proto_init()
-	file_gossip_v1_discovery_proto_msgTypes[6].OneofWrappers = []any{}
+	file_gossip_v1_discovery_proto_msgTypes[9].OneofWrappers = []any{}
 	type x struct{}
 	out := protoimpl.TypeBuilder{
 		File: protoimpl.DescBuilder{
 			GoPackagePath: reflect.TypeOf(x{}).PkgPath(),
 			RawDescriptor: unsafe.Slice(unsafe.StringData(file_gossip_v1_discovery_proto_rawDesc), len(file_gossip_v1_discovery_proto_rawDesc)),
-			NumEnums:      3,
-			NumMessages:   35,
+			NumEnums:      4,
+			NumMessages:   45,
 			NumExtensions: 0,
 			NumServices:   1,
 		},

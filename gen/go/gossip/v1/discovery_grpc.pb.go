@@ -19,17 +19,20 @@ import (
 const _ = grpc.SupportPackageIsVersion9
 
 const (
-	DiscoveryService_Hold_FullMethodName             = "/gossip.v1.DiscoveryService/Hold"
-	DiscoveryService_Register_FullMethodName         = "/gossip.v1.DiscoveryService/Register"
-	DiscoveryService_Heartbeat_FullMethodName        = "/gossip.v1.DiscoveryService/Heartbeat"
-	DiscoveryService_Deregister_FullMethodName       = "/gossip.v1.DiscoveryService/Deregister"
-	DiscoveryService_DeregisterScoped_FullMethodName = "/gossip.v1.DiscoveryService/DeregisterScoped"
-	DiscoveryService_Resolve_FullMethodName          = "/gossip.v1.DiscoveryService/Resolve"
-	DiscoveryService_Watch_FullMethodName            = "/gossip.v1.DiscoveryService/Watch"
-	DiscoveryService_List_FullMethodName             = "/gossip.v1.DiscoveryService/List"
-	DiscoveryService_StartMaintenance_FullMethodName = "/gossip.v1.DiscoveryService/StartMaintenance"
-	DiscoveryService_EndMaintenance_FullMethodName   = "/gossip.v1.DiscoveryService/EndMaintenance"
-	DiscoveryService_ListMaintenance_FullMethodName  = "/gossip.v1.DiscoveryService/ListMaintenance"
+	DiscoveryService_Hold_FullMethodName                   = "/gossip.v1.DiscoveryService/Hold"
+	DiscoveryService_Register_FullMethodName               = "/gossip.v1.DiscoveryService/Register"
+	DiscoveryService_Heartbeat_FullMethodName              = "/gossip.v1.DiscoveryService/Heartbeat"
+	DiscoveryService_Deregister_FullMethodName             = "/gossip.v1.DiscoveryService/Deregister"
+	DiscoveryService_DeregisterScoped_FullMethodName       = "/gossip.v1.DiscoveryService/DeregisterScoped"
+	DiscoveryService_Resolve_FullMethodName                = "/gossip.v1.DiscoveryService/Resolve"
+	DiscoveryService_Watch_FullMethodName                  = "/gossip.v1.DiscoveryService/Watch"
+	DiscoveryService_List_FullMethodName                   = "/gossip.v1.DiscoveryService/List"
+	DiscoveryService_StartMaintenance_FullMethodName       = "/gossip.v1.DiscoveryService/StartMaintenance"
+	DiscoveryService_EndMaintenance_FullMethodName         = "/gossip.v1.DiscoveryService/EndMaintenance"
+	DiscoveryService_ListMaintenance_FullMethodName        = "/gossip.v1.DiscoveryService/ListMaintenance"
+	DiscoveryService_RegisterMachineCheck_FullMethodName   = "/gossip.v1.DiscoveryService/RegisterMachineCheck"
+	DiscoveryService_DeregisterMachineCheck_FullMethodName = "/gossip.v1.DiscoveryService/DeregisterMachineCheck"
+	DiscoveryService_ListMachineChecks_FullMethodName      = "/gossip.v1.DiscoveryService/ListMachineChecks"
 )
 
 // DiscoveryServiceClient is the client API for DiscoveryService service.
@@ -40,11 +43,13 @@ const (
 // node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
 // its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 //
-// Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-// deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+// Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+// different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+// replicated: health checks, and renewals at the same node, stay local.
 //
-// While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-// weight, a host name, no end, or tags that this release would hide.
+// While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+// for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+// `external_node`.
 type DiscoveryServiceClient interface {
 	// Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
 	// whenever its health changes. The instance is removed when the connection closes, including when the client is
@@ -54,10 +59,10 @@ type DiscoveryServiceClient interface {
 	// another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
 	Hold(ctx context.Context, in *DiscoveryServiceHoldRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DiscoveryServiceHoldResponse], error)
 	// Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
-	// node moves the registration there.
+	// node moves a registration with a TTL there. A permanent one then lasts at both nodes, with the new definition.
 	Register(ctx context.Context, in *DiscoveryServiceRegisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterResponse, error)
-	// Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
-	// this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+	// Reports the result of a check that is a `heartbeat`, to every running node that has the registration. Fails with
+	// INVALID_ARGUMENT if the instance is registered without such a check, or if the request fits several checks.
 	Heartbeat(ctx context.Context, in *DiscoveryServiceHeartbeatRequest, opts ...grpc.CallOption) (*DiscoveryServiceHeartbeatResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered.
 	Deregister(ctx context.Context, in *DiscoveryServiceDeregisterRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterResponse, error)
@@ -75,8 +80,9 @@ type DiscoveryServiceClient interface {
 	// The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A node that has reached
 	// `max_watchers` rejects the call with reason WATCH_LIMIT.
 	Watch(ctx context.Context, in *DiscoveryServiceWatchRequest, opts ...grpc.CallOption) (grpc.ServerStreamingClient[DiscoveryServiceWatchResponse], error)
-	// Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
-	// `is_foreign` ones, so the same address may appear once for each site.
+	// Lists instances regardless of health, ordered by service, address and port, a page at a time. The permanent
+	// registrations of a node that is down are unhealthy. It includes the `is_foreign` instances, so the same address may
+	// appear once for each site.
 	List(ctx context.Context, in *DiscoveryServiceListRequest, opts ...grpc.CallOption) (*DiscoveryServiceListResponse, error)
 	// Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
 	// cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
@@ -89,6 +95,13 @@ type DiscoveryServiceClient interface {
 	EndMaintenance(ctx context.Context, in *DiscoveryServiceEndMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceEndMaintenanceResponse, error)
 	// Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time.
 	ListMaintenance(ctx context.Context, in *DiscoveryServiceListMaintenanceRequest, opts ...grpc.CallOption) (*DiscoveryServiceListMaintenanceResponse, error)
+	// Adds or replaces a check of this node's machine. It applies to all permanent registrations of the node, and lasts
+	// until it is deregistered. The caller must be allowed to register every service. A node has at most 64 such checks.
+	RegisterMachineCheck(ctx context.Context, in *DiscoveryServiceRegisterMachineCheckRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterMachineCheckResponse, error)
+	// Removes a check of this node's machine. The caller must be allowed to register every service.
+	DeregisterMachineCheck(ctx context.Context, in *DiscoveryServiceDeregisterMachineCheckRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterMachineCheckResponse, error)
+	// Lists the checks of all machines, ordered by node, a page at a time.
+	ListMachineChecks(ctx context.Context, in *DiscoveryServiceListMachineChecksRequest, opts ...grpc.CallOption) (*DiscoveryServiceListMachineChecksResponse, error)
 }
 
 type discoveryServiceClient struct {
@@ -227,6 +240,36 @@ func (c *discoveryServiceClient) ListMaintenance(ctx context.Context, in *Discov
 	return out, nil
 }
 
+func (c *discoveryServiceClient) RegisterMachineCheck(ctx context.Context, in *DiscoveryServiceRegisterMachineCheckRequest, opts ...grpc.CallOption) (*DiscoveryServiceRegisterMachineCheckResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceRegisterMachineCheckResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_RegisterMachineCheck_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *discoveryServiceClient) DeregisterMachineCheck(ctx context.Context, in *DiscoveryServiceDeregisterMachineCheckRequest, opts ...grpc.CallOption) (*DiscoveryServiceDeregisterMachineCheckResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceDeregisterMachineCheckResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_DeregisterMachineCheck_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
+func (c *discoveryServiceClient) ListMachineChecks(ctx context.Context, in *DiscoveryServiceListMachineChecksRequest, opts ...grpc.CallOption) (*DiscoveryServiceListMachineChecksResponse, error) {
+	cOpts := append([]grpc.CallOption{grpc.StaticMethod()}, opts...)
+	out := new(DiscoveryServiceListMachineChecksResponse)
+	err := c.cc.Invoke(ctx, DiscoveryService_ListMachineChecks_FullMethodName, in, out, cOpts...)
+	if err != nil {
+		return nil, err
+	}
+	return out, nil
+}
+
 // DiscoveryServiceServer is the server API for DiscoveryService service.
 // All implementations must embed UnimplementedDiscoveryServiceServer
 // for forward compatibility.
@@ -235,11 +278,13 @@ func (c *discoveryServiceClient) ListMaintenance(ctx context.Context, in *Discov
 // node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
 // its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 //
-// Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-// deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+// Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+// different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+// replicated: health checks, and renewals at the same node, stay local.
 //
-// While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-// weight, a host name, no end, or tags that this release would hide.
+// While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+// for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+// `external_node`.
 type DiscoveryServiceServer interface {
 	// Registers an instance for as long as this call is open. The node responds immediately with the instance, and again
 	// whenever its health changes. The instance is removed when the connection closes, including when the client is
@@ -249,10 +294,10 @@ type DiscoveryServiceServer interface {
 	// another node. A node accepts 10,000 instances, and rejects more with RESOURCE_EXHAUSTED, reason RECORD_LIMIT.
 	Hold(*DiscoveryServiceHoldRequest, grpc.ServerStreamingServer[DiscoveryServiceHoldResponse]) error
 	// Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
-	// node moves the registration there.
+	// node moves a registration with a TTL there. A permanent one then lasts at both nodes, with the new definition.
 	Register(context.Context, *DiscoveryServiceRegisterRequest) (*DiscoveryServiceRegisterResponse, error)
-	// Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
-	// this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+	// Reports the result of a check that is a `heartbeat`, to every running node that has the registration. Fails with
+	// INVALID_ARGUMENT if the instance is registered without such a check, or if the request fits several checks.
 	Heartbeat(context.Context, *DiscoveryServiceHeartbeatRequest) (*DiscoveryServiceHeartbeatResponse, error)
 	// Removes an instance, regardless of how and at which nodes it was registered.
 	Deregister(context.Context, *DiscoveryServiceDeregisterRequest) (*DiscoveryServiceDeregisterResponse, error)
@@ -270,8 +315,9 @@ type DiscoveryServiceServer interface {
 	// The stream ends when the caller cancels it, or with UNAVAILABLE when the node stops. A node that has reached
 	// `max_watchers` rejects the call with reason WATCH_LIMIT.
 	Watch(*DiscoveryServiceWatchRequest, grpc.ServerStreamingServer[DiscoveryServiceWatchResponse]) error
-	// Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
-	// `is_foreign` ones, so the same address may appear once for each site.
+	// Lists instances regardless of health, ordered by service, address and port, a page at a time. The permanent
+	// registrations of a node that is down are unhealthy. It includes the `is_foreign` instances, so the same address may
+	// appear once for each site.
 	List(context.Context, *DiscoveryServiceListRequest) (*DiscoveryServiceListResponse, error)
 	// Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
 	// cooperation from the process, and survives its restart, its move to another node and a new registration. A repeated
@@ -284,6 +330,13 @@ type DiscoveryServiceServer interface {
 	EndMaintenance(context.Context, *DiscoveryServiceEndMaintenanceRequest) (*DiscoveryServiceEndMaintenanceResponse, error)
 	// Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time.
 	ListMaintenance(context.Context, *DiscoveryServiceListMaintenanceRequest) (*DiscoveryServiceListMaintenanceResponse, error)
+	// Adds or replaces a check of this node's machine. It applies to all permanent registrations of the node, and lasts
+	// until it is deregistered. The caller must be allowed to register every service. A node has at most 64 such checks.
+	RegisterMachineCheck(context.Context, *DiscoveryServiceRegisterMachineCheckRequest) (*DiscoveryServiceRegisterMachineCheckResponse, error)
+	// Removes a check of this node's machine. The caller must be allowed to register every service.
+	DeregisterMachineCheck(context.Context, *DiscoveryServiceDeregisterMachineCheckRequest) (*DiscoveryServiceDeregisterMachineCheckResponse, error)
+	// Lists the checks of all machines, ordered by node, a page at a time.
+	ListMachineChecks(context.Context, *DiscoveryServiceListMachineChecksRequest) (*DiscoveryServiceListMachineChecksResponse, error)
 	mustEmbedUnimplementedDiscoveryServiceServer()
 }
 
@@ -326,6 +379,15 @@ func (UnimplementedDiscoveryServiceServer) EndMaintenance(context.Context, *Disc
 }
 func (UnimplementedDiscoveryServiceServer) ListMaintenance(context.Context, *DiscoveryServiceListMaintenanceRequest) (*DiscoveryServiceListMaintenanceResponse, error) {
 	return nil, status.Error(codes.Unimplemented, "method ListMaintenance not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) RegisterMachineCheck(context.Context, *DiscoveryServiceRegisterMachineCheckRequest) (*DiscoveryServiceRegisterMachineCheckResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method RegisterMachineCheck not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) DeregisterMachineCheck(context.Context, *DiscoveryServiceDeregisterMachineCheckRequest) (*DiscoveryServiceDeregisterMachineCheckResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method DeregisterMachineCheck not implemented")
+}
+func (UnimplementedDiscoveryServiceServer) ListMachineChecks(context.Context, *DiscoveryServiceListMachineChecksRequest) (*DiscoveryServiceListMachineChecksResponse, error) {
+	return nil, status.Error(codes.Unimplemented, "method ListMachineChecks not implemented")
 }
 func (UnimplementedDiscoveryServiceServer) mustEmbedUnimplementedDiscoveryServiceServer() {}
 func (UnimplementedDiscoveryServiceServer) testEmbeddedByValue()                          {}
@@ -532,6 +594,60 @@ func _DiscoveryService_ListMaintenance_Handler(srv interface{}, ctx context.Cont
 	return interceptor(ctx, in, info, handler)
 }
 
+func _DiscoveryService_RegisterMachineCheck_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceRegisterMachineCheckRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).RegisterMachineCheck(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_RegisterMachineCheck_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).RegisterMachineCheck(ctx, req.(*DiscoveryServiceRegisterMachineCheckRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiscoveryService_DeregisterMachineCheck_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceDeregisterMachineCheckRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).DeregisterMachineCheck(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_DeregisterMachineCheck_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).DeregisterMachineCheck(ctx, req.(*DiscoveryServiceDeregisterMachineCheckRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
+func _DiscoveryService_ListMachineChecks_Handler(srv interface{}, ctx context.Context, dec func(interface{}) error, interceptor grpc.UnaryServerInterceptor) (interface{}, error) {
+	in := new(DiscoveryServiceListMachineChecksRequest)
+	if err := dec(in); err != nil {
+		return nil, err
+	}
+	if interceptor == nil {
+		return srv.(DiscoveryServiceServer).ListMachineChecks(ctx, in)
+	}
+	info := &grpc.UnaryServerInfo{
+		Server:     srv,
+		FullMethod: DiscoveryService_ListMachineChecks_FullMethodName,
+	}
+	handler := func(ctx context.Context, req interface{}) (interface{}, error) {
+		return srv.(DiscoveryServiceServer).ListMachineChecks(ctx, req.(*DiscoveryServiceListMachineChecksRequest))
+	}
+	return interceptor(ctx, in, info, handler)
+}
+
 // DiscoveryService_ServiceDesc is the grpc.ServiceDesc for DiscoveryService service.
 // It's only intended for direct use with grpc.RegisterService,
 // and not to be introspected or modified (even as a copy)
@@ -574,6 +690,18 @@ var DiscoveryService_ServiceDesc = grpc.ServiceDesc{
 		{
 			MethodName: "ListMaintenance",
 			Handler:    _DiscoveryService_ListMaintenance_Handler,
+		},
+		{
+			MethodName: "RegisterMachineCheck",
+			Handler:    _DiscoveryService_RegisterMachineCheck_Handler,
+		},
+		{
+			MethodName: "DeregisterMachineCheck",
+			Handler:    _DiscoveryService_DeregisterMachineCheck_Handler,
+		},
+		{
+			MethodName: "ListMachineChecks",
+			Handler:    _DiscoveryService_ListMachineChecks_Handler,
 		},
 	},
 	Streams: []grpc.StreamDesc{

@@ -33,7 +33,7 @@ class _InstanceHealthEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Instan
     INSTANCE_HEALTH_HEALTHY: _InstanceHealth.ValueType  # 1
     """The instance accepts requests."""
     INSTANCE_HEALTH_UNHEALTHY: _InstanceHealth.ValueType  # 2
-    """The instance's health check is failing, or has not succeeded yet."""
+    """A health check is critical or has not succeeded yet, or the node of a permanent registration is down."""
     INSTANCE_HEALTH_DRAINING: _InstanceHealth.ValueType  # 3
     """The instance is finishing its requests in flight, and accepts no new ones."""
     INSTANCE_HEALTH_UNREACHABLE: _InstanceHealth.ValueType  # 4
@@ -49,7 +49,7 @@ INSTANCE_HEALTH_UNSPECIFIED: InstanceHealth.ValueType  # 0
 INSTANCE_HEALTH_HEALTHY: InstanceHealth.ValueType  # 1
 """The instance accepts requests."""
 INSTANCE_HEALTH_UNHEALTHY: InstanceHealth.ValueType  # 2
-"""The instance's health check is failing, or has not succeeded yet."""
+"""A health check is critical or has not succeeded yet, or the node of a permanent registration is down."""
 INSTANCE_HEALTH_DRAINING: InstanceHealth.ValueType  # 3
 """The instance is finishing its requests in flight, and accepts no new ones."""
 INSTANCE_HEALTH_UNREACHABLE: InstanceHealth.ValueType  # 4
@@ -75,7 +75,7 @@ class _InstanceCauseEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Instanc
     failed its check.
     """
     INSTANCE_CAUSE_VANISHED: _InstanceCause.ValueType  # 3
-    """Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
+    """The instance may still run, but its node is down or has restarted."""
 
 class InstanceCause(_InstanceCause, metaclass=_InstanceCauseEnumTypeWrapper):
     """Why an instance is not served, for programs to decide by."""
@@ -91,8 +91,36 @@ INSTANCE_CAUSE_WITHDRAWN: InstanceCause.ValueType  # 2
 failed its check.
 """
 INSTANCE_CAUSE_VANISHED: InstanceCause.ValueType  # 3
-"""Only in `removed` of a watch: the instance may still run, but its node is down or has restarted."""
+"""The instance may still run, but its node is down or has restarted."""
 Global___InstanceCause: _TypeAlias = InstanceCause  # noqa: Y015
+
+class _CheckStatus:
+    ValueType = _typing.NewType("ValueType", _builtins.int)
+    V: _TypeAlias = ValueType  # noqa: Y015
+
+class _CheckStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_CheckStatus.ValueType], _builtins.type):
+    DESCRIPTOR: _descriptor.EnumDescriptor
+    CHECK_STATUS_UNSPECIFIED: _CheckStatus.ValueType  # 0
+    """The check has no result yet, which counts as critical."""
+    CHECK_STATUS_PASSING: _CheckStatus.ValueType  # 1
+    """The instance serves."""
+    CHECK_STATUS_WARNING: _CheckStatus.ValueType  # 2
+    """The instance serves, with its `warning_weight`."""
+    CHECK_STATUS_CRITICAL: _CheckStatus.ValueType  # 3
+    """The instance does not serve."""
+
+class CheckStatus(_CheckStatus, metaclass=_CheckStatusEnumTypeWrapper):
+    """The state of a health check. The worst state among the checks of a registration decides its health."""
+
+CHECK_STATUS_UNSPECIFIED: CheckStatus.ValueType  # 0
+"""The check has no result yet, which counts as critical."""
+CHECK_STATUS_PASSING: CheckStatus.ValueType  # 1
+"""The instance serves."""
+CHECK_STATUS_WARNING: CheckStatus.ValueType  # 2
+"""The instance serves, with its `warning_weight`."""
+CHECK_STATUS_CRITICAL: CheckStatus.ValueType  # 3
+"""The instance does not serve."""
+Global___CheckStatus: _TypeAlias = CheckStatus  # noqa: Y015
 
 class _DeregisterScope:
     ValueType = _typing.NewType("ValueType", _builtins.int)
@@ -182,6 +210,9 @@ class Instance(_message.Message):
     IP_FIELD_NUMBER: _builtins.int
     IS_PERMANENT_FIELD_NUMBER: _builtins.int
     IS_FOREIGN_FIELD_NUMBER: _builtins.int
+    HAS_WARNING_FIELD_NUMBER: _builtins.int
+    IS_EXTERNAL_FIELD_NUMBER: _builtins.int
+    REGISTRATIONS_FIELD_NUMBER: _builtins.int
     STORED_CHECK_FIELD_NUMBER: _builtins.int
     STORED_IS_LOCAL_FIELD_NUMBER: _builtins.int
     STORED_IS_CHECKED_FIELD_NUMBER: _builtins.int
@@ -200,11 +231,11 @@ class Instance(_message.Message):
     address: _builtins.str
     """IP address or host name."""
     port: _builtins.int
-    """Port, 1 to 65,535."""
+    """Port, up to 65,535. 0 if the service has none."""
     health: Global___InstanceHealth.ValueType
     """The instance's health."""
     cause: _builtins.str
-    """A human-readable cause if the instance is unhealthy, or the reason for its maintenance; otherwise empty."""
+    """A human-readable cause if the instance is unhealthy or has a warning, or the reason for its maintenance."""
     cause_code: Global___InstanceCause.ValueType
     """The cause as a code, where programs need to tell causes apart."""
     node_id: _builtins.str
@@ -214,13 +245,17 @@ class Instance(_message.Message):
     id: _builtins.str
     """The ID that its registration states. May be empty."""
     weight: _builtins.int
-    """Its share of the requests among equally near instances, 1 to 100,000. Release 0.12.0 sends 0, which means 100."""
+    """Its share of the requests among equally near instances, 1 to 100,000. With `has_warning`, its `warning_weight`."""
     ip: _builtins.str
     """If `address` is a host name: the IP address to which its node resolves that. Empty until a lookup has succeeded."""
     is_permanent: _builtins.bool
     """Whether its registration lasts until it is deregistered."""
     is_foreign: _builtins.bool
     """Only in List: its address is private to another site, so the lookups at this node do not return it."""
+    has_warning: _builtins.bool
+    """Whether it is healthy, but one of its checks warns."""
+    is_external: _builtins.bool
+    """Whether its registration belongs to no member. `node_id` is then the name under which it was registered."""
     stored_is_local: _builtins.bool
     """Only in stored records, never in a response: the address belonged to the node's own machine at registration. After a
     restart the node drops such an instance if the machine no longer has the address.
@@ -247,7 +282,7 @@ class Instance(_message.Message):
     """Only in stored records: the Unix time since which nothing but restarts of the node has kept the instance registered."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """The tags of all its registrations that are not draining, in the order in which they were given."""
+        """The tags of its registrations that serve, or of all if none does, in the order in which they were given."""
 
     @_builtins.property
     def ttl(self) -> _duration_pb2.Duration:
@@ -264,6 +299,10 @@ class Instance(_message.Message):
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """The metadata that its registration states."""
+
+    @_builtins.property
+    def registrations(self) -> _containers.RepeatedCompositeFieldContainer[Global___InstanceRegistration]:
+        """Only in List, with `include_registrations`: its registrations, ordered by node and ID. At most 1 MiB."""
 
     @_builtins.property
     def stored_check(self) -> Global___Check:
@@ -304,6 +343,9 @@ class Instance(_message.Message):
         ip: _builtins.str = ...,
         is_permanent: _builtins.bool = ...,
         is_foreign: _builtins.bool = ...,
+        has_warning: _builtins.bool = ...,
+        is_external: _builtins.bool = ...,
+        registrations: _abc.Iterable[Global___InstanceRegistration] | None = ...,
         stored_check: Global___Check | None = ...,
         stored_is_local: _builtins.bool = ...,
         stored_is_checked: _builtins.bool = ...,
@@ -320,11 +362,119 @@ class Instance(_message.Message):
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["hold", b"hold", "maintenance", b"maintenance", "stored_check", b"stored_check", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "health", b"health", "hold", b"hold", "id", b"id", "ip", b"ip", "is_foreign", b"is_foreign", "is_permanent", b"is_permanent", "maintenance", b"maintenance", "metadata", b"metadata", "node_id", b"node_id", "port", b"port", "service", b"service", "stored_check", b"stored_check", "stored_file", b"stored_file", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_container", b"stored_is_in_container", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_more_holds", b"stored_more_holds", "stored_restored_since", b"stored_restored_since", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "cause", b"cause", "cause_code", b"cause_code", "has_warning", b"has_warning", "health", b"health", "hold", b"hold", "id", b"id", "ip", b"ip", "is_external", b"is_external", "is_foreign", b"is_foreign", "is_permanent", b"is_permanent", "maintenance", b"maintenance", "metadata", b"metadata", "node_id", b"node_id", "port", b"port", "registrations", b"registrations", "service", b"service", "stored_check", b"stored_check", "stored_file", b"stored_file", "stored_first_incarnation", b"stored_first_incarnation", "stored_health", b"stored_health", "stored_holders", b"stored_holders", "stored_is_checked", b"stored_is_checked", "stored_is_in_container", b"stored_is_in_container", "stored_is_in_process", b"stored_is_in_process", "stored_is_local", b"stored_is_local", "stored_is_unattended", b"stored_is_unattended", "stored_more_holds", b"stored_more_holds", "stored_restored_since", b"stored_restored_since", "stored_stamps", b"stored_stamps", "tags", b"tags", "ttl", b"ttl", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Instance: _TypeAlias = Instance  # noqa: Y015
+
+@_typing.final
+class InstanceRegistration(_message.Message):
+    """One of the registrations of an instance."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    HEALTH_FIELD_NUMBER: _builtins.int
+    CAUSE_FIELD_NUMBER: _builtins.int
+    HAS_WARNING_FIELD_NUMBER: _builtins.int
+    TAGS_FIELD_NUMBER: _builtins.int
+    IS_PERMANENT_FIELD_NUMBER: _builtins.int
+    IS_EXTERNAL_FIELD_NUMBER: _builtins.int
+    CHECKS_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The ID that it states, or else NAME-ADDRESS-PORT."""
+    node_id: _builtins.str
+    """Its node, or the name under which an external one was registered."""
+    health: Global___InstanceHealth.ValueType
+    """Its health, which includes the checks of its machine."""
+    cause: _builtins.str
+    """As in Instance."""
+    has_warning: _builtins.bool
+    """As in Instance."""
+    is_permanent: _builtins.bool
+    """As in Instance."""
+    is_external: _builtins.bool
+    """As in Instance."""
+    @_builtins.property
+    def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
+        """Its own tags."""
+
+    @_builtins.property
+    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckResult]:
+        """Its checks, without those of its machine."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        node_id: _builtins.str = ...,
+        health: Global___InstanceHealth.ValueType = ...,
+        cause: _builtins.str = ...,
+        has_warning: _builtins.bool = ...,
+        tags: _abc.Iterable[_builtins.str] | None = ...,
+        is_permanent: _builtins.bool = ...,
+        is_external: _builtins.bool = ...,
+        checks: _abc.Iterable[Global___CheckResult] | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["cause", b"cause", "checks", b"checks", "has_warning", b"has_warning", "health", b"health", "id", b"id", "is_external", b"is_external", "is_permanent", b"is_permanent", "node_id", b"node_id", "tags", b"tags"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___InstanceRegistration: _TypeAlias = InstanceRegistration  # noqa: Y015
+
+@_typing.final
+class CheckResult(_message.Message):
+    """The last result of a health check."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    STATUS_FIELD_NUMBER: _builtins.int
+    OUTPUT_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    KIND_FIELD_NUMBER: _builtins.int
+    START_TIME_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """Identifies the check at its node."""
+    name: _builtins.str
+    """The name that its definition states. May be empty."""
+    status: Global___CheckStatus.ValueType
+    """Its state."""
+    output: _builtins.str
+    """What the check has reported, in at most 500 characters. Empty while it passes, unless its registration is external.
+    While the state is the same, a new output can take a minute to appear.
+    """
+    notes: _builtins.str
+    """The notes that its definition states, or the reason for a maintenance."""
+    kind: _builtins.str
+    """`tcp`, `http`, `grpc`, `command`, `heartbeat` or `maintenance`. Empty if no node runs the check."""
+    @_builtins.property
+    def start_time(self) -> _timestamp_pb2.Timestamp:
+        """Only for `maintenance`: when it began."""
+
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        status: Global___CheckStatus.ValueType = ...,
+        output: _builtins.str = ...,
+        notes: _builtins.str = ...,
+        kind: _builtins.str = ...,
+        start_time: _timestamp_pb2.Timestamp | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["start_time", b"start_time"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id", "kind", b"kind", "name", b"name", "notes", b"notes", "output", b"output", "start_time", b"start_time", "status", b"status"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckResult: _TypeAlias = CheckResult  # noqa: Y015
 
 @_typing.final
 class InstanceHold(_message.Message):
@@ -380,8 +530,11 @@ class StoredFence(_message.Message):
 
     HOLDERS_FIELD_NUMBER: _builtins.int
     DEREGISTERED_FIELD_NUMBER: _builtins.int
+    SPARES_PERMANENT_FIELD_NUMBER: _builtins.int
     deregistered: _builtins.int
     """The stamp up to which the claims of all holders are over, because a client has deregistered the instance."""
+    spares_permanent: _builtins.bool
+    """Set by every release after 0.13.0, which fences permanent registrations under their own keys."""
     @_builtins.property
     def holders(self) -> _containers.ScalarMap[_builtins.int, _builtins.int]:
         """By holder, the stamp up to which its claims are over, because it has ended or was replaced at the fence's node."""
@@ -391,10 +544,11 @@ class StoredFence(_message.Message):
         *,
         holders: _abc.Mapping[_builtins.int, _builtins.int] | None = ...,
         deregistered: _builtins.int = ...,
+        spares_permanent: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregistered", b"deregistered", "holders", b"holders"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregistered", b"deregistered", "holders", b"holders", "spares_permanent", b"spares_permanent"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -464,7 +618,7 @@ class StoredMaintenance(_message.Message):
     host: _builtins.str
     """The host of that node's peer address; empty if that is a loopback address."""
     ends_with_instance: _builtins.bool
-    """As in StartMaintenance."""
+    """Written only by release 0.13.0: the instance's node turns the order into a check when it is upgraded."""
     @_builtins.property
     def maintenance(self) -> Global___Maintenance:
         """The maintenance."""
@@ -498,7 +652,9 @@ Global___StoredMaintenance: _TypeAlias = StoredMaintenance  # noqa: Y015
 
 @_typing.final
 class Check(_message.Message):
-    """A health check that a node runs against an instance, or the heartbeats that it awaits from one."""
+    """A health check that a node runs against an instance, or the heartbeats that it awaits from one. The fields from
+    `heartbeat` on need a permanent registration. A check has at most 8 KiB, and that of any other registration 2 KiB.
+    """
 
     DESCRIPTOR: _descriptor.Descriptor
 
@@ -509,6 +665,19 @@ class Check(_message.Message):
     SUCCESSES_FIELD_NUMBER: _builtins.int
     HEARTBEAT_FIELD_NUMBER: _builtins.int
     DEREGISTER_AFTER_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    NAME_FIELD_NUMBER: _builtins.int
+    NOTES_FIELD_NUMBER: _builtins.int
+    INITIAL_STATUS_FIELD_NUMBER: _builtins.int
+    METHOD_FIELD_NUMBER: _builtins.int
+    HEADERS_FIELD_NUMBER: _builtins.int
+    BODY_FIELD_NUMBER: _builtins.int
+    FOLLOWS_REDIRECTS_FIELD_NUMBER: _builtins.int
+    HAS_WARNINGS_FIELD_NUMBER: _builtins.int
+    VERIFIES_CERTIFICATE_FIELD_NUMBER: _builtins.int
+    RESOLVES_HOST_FIELD_NUMBER: _builtins.int
+    TLS_SERVER_NAME_FIELD_NUMBER: _builtins.int
+    FAILURES_BEFORE_WARNING_FIELD_NUMBER: _builtins.int
     target: _builtins.str
     """The URL to check, as `SCHEME://HOST:PORT/PATH` with `tcp://`, `http://`, `https://` or `grpc://`. HOST and PORT
     default to those of the instance, as in `http:///health`. HOST must be the instance's address, or a loopback
@@ -522,6 +691,36 @@ class Check(_message.Message):
     """Consecutive successes that make an unhealthy instance healthy, at most 100. Default: 2. The very first check
     decides alone.
     """
+    id: _builtins.str
+    """Identifies the check at its node, in at most 300 printable characters. A check that the node already has under this
+    ID is replaced, and passes its state on. Default: `service:ID`, or `service:ID:N` for the Nth of several checks.
+    """
+    name: _builtins.str
+    """A name for people, in at most 300 printable characters."""
+    notes: _builtins.str
+    """Notes for people, in at most 1,000 characters."""
+    initial_status: Global___CheckStatus.ValueType
+    """The state of a new check before its first result. Absent: critical, and the first success decides alone."""
+    method: _builtins.str
+    """The HTTP method. Default: GET. A client on another machine may use a `body`, or a method other than GET, HEAD and
+    OPTIONS, only to check its own address.
+    """
+    body: _builtins.str
+    """The body of the HTTP request."""
+    follows_redirects: _builtins.bool
+    """Whether to follow up to 10 HTTP redirects, to the hosts that `target` could name."""
+    has_warnings: _builtins.bool
+    """Whether HTTP status 429 and exit code 1 are warnings. Otherwise they are failures."""
+    verifies_certificate: _builtins.bool
+    """Whether to verify the certificate of an HTTPS server, against the CAs of the node's machine."""
+    resolves_host: _builtins.bool
+    """Whether to take `target` as a browser would: its host is resolved, and the default port is that of its scheme. A
+    client on the node's machine may then name any host. For another client, the host must be the instance's or its own.
+    """
+    tls_server_name: _builtins.str
+    """The name for SNI and for the verification of the certificate. Default: the host in `target`."""
+    failures_before_warning: _builtins.int
+    """Consecutive failures after which the check warns, fewer than `failures`. Default: it does not warn first."""
     @_builtins.property
     def interval(self) -> _duration_pb2.Duration:
         """Time between two checks, from 0.1 s to 1 hour. Default: 5 s."""
@@ -532,15 +731,19 @@ class Check(_message.Message):
 
     @_builtins.property
     def heartbeat(self) -> _duration_pb2.Duration:
-        """Instead of the fields above, and only for a permanent registration: the instance is healthy for this long after each
-        Heartbeat, and unhealthy before the first one. From 1 s to 1 day.
+        """Instead of a probe: the check keeps the state of each Heartbeat for this long, and is then critical. From 1 s to 30
+        days.
         """
 
     @_builtins.property
     def deregister_after(self) -> _duration_pb2.Duration:
-        """Only for a permanent registration: it ends once it has been unhealthy for this long. From 1 s to 30 days. Absent:
-        it stays.
+        """The registration ends once this check has been critical for this long while its node was running. From 1 s to 30
+        days. Absent: it stays.
         """
+
+    @_builtins.property
+    def headers(self) -> _containers.RepeatedCompositeFieldContainer[Global___CheckHeader]:
+        """Further HTTP headers. They stay at the node, so they may contain a secret."""
 
     def __init__(
         self,
@@ -552,14 +755,53 @@ class Check(_message.Message):
         successes: _builtins.int = ...,
         heartbeat: _duration_pb2.Duration | None = ...,
         deregister_after: _duration_pb2.Duration | None = ...,
+        id: _builtins.str = ...,
+        name: _builtins.str = ...,
+        notes: _builtins.str = ...,
+        initial_status: Global___CheckStatus.ValueType = ...,
+        method: _builtins.str = ...,
+        headers: _abc.Iterable[Global___CheckHeader] | None = ...,
+        body: _builtins.str = ...,
+        follows_redirects: _builtins.bool = ...,
+        has_warnings: _builtins.bool = ...,
+        verifies_certificate: _builtins.bool = ...,
+        resolves_host: _builtins.bool = ...,
+        tls_server_name: _builtins.str = ...,
+        failures_before_warning: _builtins.int = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["deregister_after", b"deregister_after", "heartbeat", b"heartbeat", "interval", b"interval", "timeout", b"timeout"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["deregister_after", b"deregister_after", "failures", b"failures", "heartbeat", b"heartbeat", "interval", b"interval", "successes", b"successes", "target", b"target", "timeout", b"timeout"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["body", b"body", "deregister_after", b"deregister_after", "failures", b"failures", "failures_before_warning", b"failures_before_warning", "follows_redirects", b"follows_redirects", "has_warnings", b"has_warnings", "headers", b"headers", "heartbeat", b"heartbeat", "id", b"id", "initial_status", b"initial_status", "interval", b"interval", "method", b"method", "name", b"name", "notes", b"notes", "resolves_host", b"resolves_host", "successes", b"successes", "target", b"target", "timeout", b"timeout", "tls_server_name", b"tls_server_name", "verifies_certificate", b"verifies_certificate"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___Check: _TypeAlias = Check  # noqa: Y015
+
+@_typing.final
+class CheckHeader(_message.Message):
+    """An HTTP header of a health check. A name may appear several times."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NAME_FIELD_NUMBER: _builtins.int
+    VALUE_FIELD_NUMBER: _builtins.int
+    name: _builtins.str
+    """Its name."""
+    value: _builtins.str
+    """Its value."""
+    def __init__(
+        self,
+        *,
+        name: _builtins.str = ...,
+        value: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["name", b"name", "value", b"value"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___CheckHeader: _TypeAlias = CheckHeader  # noqa: Y015
 
 @_typing.final
 class Registration(_message.Message):
@@ -601,14 +843,16 @@ class Registration(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     WEIGHT_FIELD_NUMBER: _builtins.int
+    CHECKS_FIELD_NUMBER: _builtins.int
+    WARNING_WEIGHT_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """The service: 1 to 63 characters of `a-z`, `0-9` and `-`, neither first nor last a `-`."""
+    """The service: 1 to 255 letters, digits and `_.:-`, starting with none of `.:-`. Lookups and permissions ignore case."""
     address: _builtins.str
     """IP address or host name where the instance listens. Default: the IP address of the caller, or that of the node if the
     caller is on the node's own machine. Behind a proxy the node takes it from the metadata `x-forwarded-for`.
     """
     port: _builtins.int
-    """Port where it listens, 1 to 65,535."""
+    """Port where it listens, up to 65,535. 0 if the service has none."""
     draining: _builtins.bool
     """Whether the instance accepts no new requests. To drain an instance, register it again with `draining` set, with the
     same `holder` or on the same connection. An instance with several holders drains once all of them have set this.
@@ -624,14 +868,16 @@ class Registration(_message.Message):
     field and `hold`, so it then responds with a draining instance instead of listing it forever.
     """
     id: _builtins.str
-    """A name for the instance, in at most 256 printable characters. Among the permanent registrations and the services file
-    of one node, an ID has one instance and an instance has one ID; a call that breaks that is rejected.
+    """Identifies the registration, in at most 256 printable characters. A permanent one replaces the one that has its ID at
+    the node. Registrations with different IDs share neither checks nor tags, so one port can have two roles.
     """
     weight: _builtins.int
     """The instance's share of the requests among equally near instances, 1 to 100,000. Default: 100."""
+    warning_weight: _builtins.int
+    """Only for a permanent registration: its weight while a check warns, up to 100,000. Default: `weight`."""
     @_builtins.property
     def tags(self) -> _containers.RepeatedScalarFieldContainer[_builtins.str]:
-        """At most 64 tags of printable text and 8 KiB, with those of the instance's other registrations. A tag `NAME=VALUE`
+        """Tags of printable text: at most 8 KiB, with those of the instance's other workers. A tag `NAME=VALUE`
         becomes a Prometheus label. A tag that is a valid DNS label can be queried in DNS.
         """
 
@@ -653,6 +899,10 @@ class Registration(_message.Message):
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """At most 64 pairs of printable text, and 4 KiB."""
 
+    @_builtins.property
+    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___Check]:
+        """Only for a permanent registration: further health checks. With `check`, there may be 16."""
+
     def __init__(
         self,
         *,
@@ -670,13 +920,20 @@ class Registration(_message.Message):
         id: _builtins.str = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         weight: _builtins.int | None = ...,
+        checks: _abc.Iterable[Global___Check] | None = ...,
+        warning_weight: _builtins.int | None = ...,
     ) -> None: ...
-    _HasFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "check", b"check", "hold", b"hold", "route", b"route", "weight", b"weight"]  # noqa: Y015
+    _HasFieldArgType: _TypeAlias = _typing.Literal["_warning_weight", b"_warning_weight", "_weight", b"_weight", "check", b"check", "hold", b"hold", "route", b"route", "warning_weight", b"warning_weight", "weight", b"weight"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["_weight", b"_weight", "address", b"address", "check", b"check", "draining", b"draining", "hold", b"hold", "holder", b"holder", "id", b"id", "metadata", b"metadata", "port", b"port", "route", b"route", "serves_under_hold", b"serves_under_hold", "service", b"service", "tags", b"tags", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["_warning_weight", b"_warning_weight", "_weight", b"_weight", "address", b"address", "check", b"check", "checks", b"checks", "draining", b"draining", "hold", b"hold", "holder", b"holder", "id", b"id", "metadata", b"metadata", "port", b"port", "route", b"route", "serves_under_hold", b"serves_under_hold", "service", b"service", "tags", b"tags", "warning_weight", b"warning_weight", "weight", b"weight", "zone", b"zone"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    _WhichOneofReturnType__warning_weight: _TypeAlias = _typing.Literal["warning_weight"]  # noqa: Y015
+    _WhichOneofArgType__warning_weight: _TypeAlias = _typing.Literal["_warning_weight", b"_warning_weight"]  # noqa: Y015
     _WhichOneofReturnType__weight: _TypeAlias = _typing.Literal["weight"]  # noqa: Y015
     _WhichOneofArgType__weight: _TypeAlias = _typing.Literal["_weight", b"_weight"]  # noqa: Y015
+    @_typing.overload
+    def WhichOneof(self, oneof_group: _WhichOneofArgType__warning_weight) -> _WhichOneofReturnType__warning_weight | None: ...
+    @_typing.overload
     def WhichOneof(self, oneof_group: _WhichOneofArgType__weight) -> _WhichOneofReturnType__weight | None: ...
 
 Global___Registration: _TypeAlias = Registration  # noqa: Y015
@@ -799,9 +1056,12 @@ class DiscoveryServiceRegisterRequest(_message.Message):
     TTL_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     IS_PERMANENT_FIELD_NUMBER: _builtins.int
+    EXTERNAL_NODE_FIELD_NUMBER: _builtins.int
     is_permanent: _builtins.bool
-    """Whether the registration lasts until it is deregistered. `ttl` must then be absent or 0. Send 0, which release 0.12.0
-    rejects instead of applying its default.
+    """Whether the registration lasts until it is deregistered. `ttl` must then be absent or 0."""
+    external_node: _builtins.str
+    """With `is_permanent`: registers an external instance, such as a hosted database, under this name, which no member may
+    have. It belongs to no node and outlives all of them, so it needs an `address`, and has no check and no `hold`.
     """
     @_builtins.property
     def registration(self) -> Global___Registration:
@@ -822,10 +1082,11 @@ class DiscoveryServiceRegisterRequest(_message.Message):
         ttl: _duration_pb2.Duration | None = ...,
         session: _common_pb2.Session | None = ...,
         is_permanent: _builtins.bool = ...,
+        external_node: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["is_permanent", b"is_permanent", "registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["external_node", b"external_node", "is_permanent", b"is_permanent", "registration", b"registration", "session", b"session", "ttl", b"ttl"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -872,14 +1133,23 @@ class DiscoveryServiceHeartbeatRequest(_message.Message):
     PORT_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     PROBLEM_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
+    CHECK_ID_FIELD_NUMBER: _builtins.int
+    IS_WARNING_FIELD_NUMBER: _builtins.int
     service: _builtins.str
-    """As it was registered."""
+    """As it was registered. Empty for a check of this node's machine."""
     address: _builtins.str
     """As it was registered, or as returned in the registration's response."""
     port: _builtins.int
     """As it was registered."""
     problem: _builtins.str
     """Why the instance is unhealthy; empty if it is healthy. The node keeps 500 characters, with spaces for control codes."""
+    id: _builtins.str
+    """The registration's ID. Required if several IDs of the instance have heartbeat checks, and no one of them is at this node."""
+    check_id: _builtins.str
+    """The check's ID. Required if the registration has several heartbeat checks, and for a check of the machine."""
+    is_warning: _builtins.bool
+    """Whether `problem` is only a warning."""
     @_builtins.property
     def session(self) -> _common_pb2.Session:
         """As in Register."""
@@ -892,10 +1162,13 @@ class DiscoveryServiceHeartbeatRequest(_message.Message):
         port: _builtins.int = ...,
         session: _common_pb2.Session | None = ...,
         problem: _builtins.str = ...,
+        id: _builtins.str = ...,
+        check_id: _builtins.str = ...,
+        is_warning: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "port", b"port", "problem", b"problem", "service", b"service", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "check_id", b"check_id", "id", b"id", "is_warning", b"is_warning", "port", b"port", "problem", b"problem", "service", b"service", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -910,7 +1183,7 @@ class DiscoveryServiceHeartbeatResponse(_message.Message):
     FOUND_FIELD_NUMBER: _builtins.int
     SESSION_FIELD_NUMBER: _builtins.int
     found: _builtins.bool
-    """Whether the instance is registered. If not, register it again."""
+    """Whether a running node has the registration. If not, register it again."""
     @_builtins.property
     def session(self) -> _common_pb2.Session:
         """Session token of the write that stored the instance's state. Has no dots unless it was found."""
@@ -1011,6 +1284,7 @@ class DiscoveryServiceDeregisterScopedRequest(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     SCOPE_FIELD_NUMBER: _builtins.int
     NODE_ID_FIELD_NUMBER: _builtins.int
+    ID_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """As it was registered."""
     address: _builtins.str
@@ -1023,6 +1297,8 @@ class DiscoveryServiceDeregisterScopedRequest(_message.Message):
     """Only with DEREGISTER_SCOPE_NODE: the node whose registration is removed. Default: the node that receives the call.
     Set it if the call can reach several nodes, as through a load balancer.
     """
+    id: _builtins.str
+    """Only the registrations with this ID. Default: all."""
     @_builtins.property
     def session(self) -> _common_pb2.Session:
         """As in Register."""
@@ -1036,10 +1312,11 @@ class DiscoveryServiceDeregisterScopedRequest(_message.Message):
         session: _common_pb2.Session | None = ...,
         scope: Global___DeregisterScope.ValueType = ...,
         node_id: _builtins.str = ...,
+        id: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "node_id", b"node_id", "port", b"port", "scope", b"scope", "service", b"service", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "id", b"id", "node_id", b"node_id", "port", b"port", "scope", b"scope", "service", b"service", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1335,6 +1612,7 @@ class DiscoveryServiceListRequest(_message.Message):
     SESSION_FIELD_NUMBER: _builtins.int
     INCLUDE_UNREACHABLE_FIELD_NUMBER: _builtins.int
     LOCAL_ID_FIELD_NUMBER: _builtins.int
+    INCLUDE_REGISTRATIONS_FIELD_NUMBER: _builtins.int
     service: _builtins.str
     """The service. Empty for all services."""
     page_size: _builtins.int
@@ -1345,6 +1623,8 @@ class DiscoveryServiceListRequest(_message.Message):
     """Also list the instances at sites that this node cannot reach, which all lookups hide."""
     local_id: _builtins.str
     """Only the instance that has this ID among the permanent registrations and the services file of this node. Empty for all."""
+    include_registrations: _builtins.bool
+    """Whether to fill each instance's `registrations`."""
     @_builtins.property
     def session(self) -> _common_pb2.Session:
         """The response reflects at least the writes that this session has seen, as in Resolve."""
@@ -1358,10 +1638,11 @@ class DiscoveryServiceListRequest(_message.Message):
         session: _common_pb2.Session | None = ...,
         include_unreachable: _builtins.bool = ...,
         local_id: _builtins.str = ...,
+        include_registrations: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_unreachable", b"include_unreachable", "local_id", b"local_id", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["include_registrations", b"include_registrations", "include_unreachable", b"include_unreachable", "local_id", b"local_id", "page_size", b"page_size", "page_token", b"page_token", "service", b"service", "session", b"session"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
@@ -1435,8 +1716,8 @@ class DiscoveryServiceStartMaintenanceRequest(_message.Message):
     reason: _builtins.str
     """Why, in 1 to 200 printable characters."""
     ends_with_instance: _builtins.bool
-    """Only for an instance: also end with its last registration, but not because its node is lost. It does not
-    shorten a maintenance that was started without it.
+    """Only for an instance with permanent registrations, whose nodes must be running: the maintenance is a check of each of
+    them, and so ends with them. It does not shorten a maintenance that was started without it.
     """
     @_builtins.property
     def session(self) -> _common_pb2.Session:
@@ -1632,3 +1913,195 @@ class DiscoveryServiceListMaintenanceResponse(_message.Message):
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 
 Global___DiscoveryServiceListMaintenanceResponse: _TypeAlias = DiscoveryServiceListMaintenanceResponse  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceRegisterMachineCheckRequest(_message.Message):
+    """Request of RegisterMachineCheck."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECK_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def check(self) -> Global___Check:
+        """The check. It needs an `id`, and a port in its `target`, whose host defaults to the node's address."""
+
+    def __init__(
+        self,
+        *,
+        check: Global___Check | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceRegisterMachineCheckRequest: _TypeAlias = DiscoveryServiceRegisterMachineCheckRequest  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceRegisterMachineCheckResponse(_message.Message):
+    """Response of RegisterMachineCheck."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
+        """Session token of the write."""
+
+    def __init__(
+        self,
+        *,
+        session: _common_pb2.Session | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceRegisterMachineCheckResponse: _TypeAlias = DiscoveryServiceRegisterMachineCheckResponse  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceDeregisterMachineCheckRequest(_message.Message):
+    """Request of DeregisterMachineCheck."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    ID_FIELD_NUMBER: _builtins.int
+    id: _builtins.str
+    """The check's ID."""
+    def __init__(
+        self,
+        *,
+        id: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["id", b"id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceDeregisterMachineCheckRequest: _TypeAlias = DiscoveryServiceDeregisterMachineCheckRequest  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceDeregisterMachineCheckResponse(_message.Message):
+    """Response of DeregisterMachineCheck."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    FOUND_FIELD_NUMBER: _builtins.int
+    SESSION_FIELD_NUMBER: _builtins.int
+    found: _builtins.bool
+    """Whether the machine had the check."""
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
+        """Session token of the write. Has no dots if there was nothing to remove."""
+
+    def __init__(
+        self,
+        *,
+        found: _builtins.bool = ...,
+        session: _common_pb2.Session | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["found", b"found", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceDeregisterMachineCheckResponse: _TypeAlias = DiscoveryServiceDeregisterMachineCheckResponse  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceListMachineChecksRequest(_message.Message):
+    """Request of ListMachineChecks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    SESSION_FIELD_NUMBER: _builtins.int
+    PAGE_SIZE_FIELD_NUMBER: _builtins.int
+    PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    page_size: _builtins.int
+    """As in List."""
+    page_token: _builtins.str
+    """As in List."""
+    @_builtins.property
+    def session(self) -> _common_pb2.Session:
+        """The response reflects at least the writes that this session has seen, as in Resolve."""
+
+    def __init__(
+        self,
+        *,
+        session: _common_pb2.Session | None = ...,
+        page_size: _builtins.int = ...,
+        page_token: _builtins.str = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["session", b"session"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["page_size", b"page_size", "page_token", b"page_token", "session", b"session"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceListMachineChecksRequest: _TypeAlias = DiscoveryServiceListMachineChecksRequest  # noqa: Y015
+
+@_typing.final
+class MachineCheck(_message.Message):
+    """A check of a node's machine."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    NODE_ID_FIELD_NUMBER: _builtins.int
+    CHECK_FIELD_NUMBER: _builtins.int
+    node_id: _builtins.str
+    """The node."""
+    @_builtins.property
+    def check(self) -> Global___CheckResult:
+        """The last result that the node has published, even if it is down."""
+
+    def __init__(
+        self,
+        *,
+        node_id: _builtins.str = ...,
+        check: Global___CheckResult | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["check", b"check"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["check", b"check", "node_id", b"node_id"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___MachineCheck: _TypeAlias = MachineCheck  # noqa: Y015
+
+@_typing.final
+class DiscoveryServiceListMachineChecksResponse(_message.Message):
+    """Response of ListMachineChecks."""
+
+    DESCRIPTOR: _descriptor.Descriptor
+
+    CHECKS_FIELD_NUMBER: _builtins.int
+    NEXT_PAGE_TOKEN_FIELD_NUMBER: _builtins.int
+    SYNC_FIELD_NUMBER: _builtins.int
+    next_page_token: _builtins.str
+    """The token for the next page. Empty on the last page."""
+    @_builtins.property
+    def checks(self) -> _containers.RepeatedCompositeFieldContainer[Global___MachineCheck]:
+        """The checks."""
+
+    @_builtins.property
+    def sync(self) -> _common_pb2.SyncState:
+        """The node's sync state. Unless `has_synced` is true, checks may be missing because the node does not know them."""
+
+    def __init__(
+        self,
+        *,
+        checks: _abc.Iterable[Global___MachineCheck] | None = ...,
+        next_page_token: _builtins.str = ...,
+        sync: _common_pb2.SyncState | None = ...,
+    ) -> None: ...
+    _HasFieldArgType: _TypeAlias = _typing.Literal["sync", b"sync"]  # noqa: Y015
+    def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["checks", b"checks", "next_page_token", b"next_page_token", "sync", b"sync"]  # noqa: Y015
+    def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
+    def WhichOneof(self, oneof_group: _Never) -> None: ...
+
+Global___DiscoveryServiceListMachineChecksResponse: _TypeAlias = DiscoveryServiceListMachineChecksResponse  # noqa: Y015

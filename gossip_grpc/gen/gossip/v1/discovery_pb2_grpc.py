@@ -30,11 +30,13 @@ class DiscoveryServiceStub:
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
-    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+    Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+    different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+    replicated: health checks, and renewals at the same node, stay local.
 
-    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-    weight, a host name, no end, or tags that this release would hide.
+    While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+    for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+    `external_node`.
     """
 
     def __init__(self, channel):
@@ -98,6 +100,21 @@ class DiscoveryServiceStub:
                 request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceRequest.SerializeToString,
                 response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceResponse.FromString,
                 _registered_method=True)
+        self.RegisterMachineCheck = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/RegisterMachineCheck',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterMachineCheckRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterMachineCheckResponse.FromString,
+                _registered_method=True)
+        self.DeregisterMachineCheck = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/DeregisterMachineCheck',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterMachineCheckRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterMachineCheckResponse.FromString,
+                _registered_method=True)
+        self.ListMachineChecks = channel.unary_unary(
+                '/gossip.v1.DiscoveryService/ListMachineChecks',
+                request_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMachineChecksRequest.SerializeToString,
+                response_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMachineChecksResponse.FromString,
+                _registered_method=True)
 
 
 class DiscoveryServiceServicer:
@@ -105,11 +122,13 @@ class DiscoveryServiceServicer:
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
-    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+    Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+    different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+    replicated: health checks, and renewals at the same node, stay local.
 
-    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-    weight, a host name, no end, or tags that this release would hide.
+    While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+    for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+    `external_node`.
     """
 
     def Hold(self, request, context):
@@ -126,15 +145,15 @@ class DiscoveryServiceServicer:
 
     def Register(self, request, context):
         """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
-        node moves the registration there.
+        node moves a registration with a TTL there. A permanent one then lasts at both nodes, with the new definition.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
         raise NotImplementedError('Method not implemented!')
 
     def Heartbeat(self, request, context):
-        """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
-        this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+        """Reports the result of a check that is a `heartbeat`, to every running node that has the registration. Fails with
+        INVALID_ARGUMENT if the instance is registered without such a check, or if the request fits several checks.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -177,8 +196,9 @@ class DiscoveryServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def List(self, request, context):
-        """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
-        `is_foreign` ones, so the same address may appear once for each site.
+        """Lists instances regardless of health, ordered by service, address and port, a page at a time. The permanent
+        registrations of a node that is down are unhealthy. It includes the `is_foreign` instances, so the same address may
+        appear once for each site.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -205,6 +225,28 @@ class DiscoveryServiceServicer:
 
     def ListMaintenance(self, request, context):
         """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def RegisterMachineCheck(self, request, context):
+        """Adds or replaces a check of this node's machine. It applies to all permanent registrations of the node, and lasts
+        until it is deregistered. The caller must be allowed to register every service. A node has at most 64 such checks.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def DeregisterMachineCheck(self, request, context):
+        """Removes a check of this node's machine. The caller must be allowed to register every service.
+        """
+        context.set_code(grpc.StatusCode.UNIMPLEMENTED)
+        context.set_details('Method not implemented!')
+        raise NotImplementedError('Method not implemented!')
+
+    def ListMachineChecks(self, request, context):
+        """Lists the checks of all machines, ordered by node, a page at a time.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')
@@ -268,6 +310,21 @@ def add_DiscoveryServiceServicer_to_server(servicer, server):
                     request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceRequest.FromString,
                     response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceResponse.SerializeToString,
             ),
+            'RegisterMachineCheck': grpc.unary_unary_rpc_method_handler(
+                    servicer.RegisterMachineCheck,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterMachineCheckRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterMachineCheckResponse.SerializeToString,
+            ),
+            'DeregisterMachineCheck': grpc.unary_unary_rpc_method_handler(
+                    servicer.DeregisterMachineCheck,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterMachineCheckRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterMachineCheckResponse.SerializeToString,
+            ),
+            'ListMachineChecks': grpc.unary_unary_rpc_method_handler(
+                    servicer.ListMachineChecks,
+                    request_deserializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMachineChecksRequest.FromString,
+                    response_serializer=gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMachineChecksResponse.SerializeToString,
+            ),
     }
     generic_handler = grpc.method_handlers_generic_handler(
             'gossip.v1.DiscoveryService', rpc_method_handlers)
@@ -281,11 +338,13 @@ class DiscoveryService:
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
-    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+    Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+    different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+    replicated: health checks, and renewals at the same node, stay local.
 
-    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-    weight, a host name, no end, or tags that this release would hide.
+    While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+    for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+    `external_node`.
     """
 
     @staticmethod
@@ -575,6 +634,87 @@ class DiscoveryService:
             '/gossip.v1.DiscoveryService/ListMaintenance',
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceRequest.SerializeToString,
             gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMaintenanceResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def RegisterMachineCheck(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/RegisterMachineCheck',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterMachineCheckRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceRegisterMachineCheckResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def DeregisterMachineCheck(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/DeregisterMachineCheck',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterMachineCheckRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceDeregisterMachineCheckResponse.FromString,
+            options,
+            channel_credentials,
+            insecure,
+            call_credentials,
+            compression,
+            wait_for_ready,
+            timeout,
+            metadata,
+            _registered_method=True)
+
+    @staticmethod
+    def ListMachineChecks(request,
+            target,
+            options=(),
+            channel_credentials=None,
+            call_credentials=None,
+            insecure=False,
+            compression=None,
+            wait_for_ready=None,
+            timeout=None,
+            metadata=None):
+        return grpc.experimental.unary_unary(
+            request,
+            target,
+            '/gossip.v1.DiscoveryService/ListMachineChecks',
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMachineChecksRequest.SerializeToString,
+            gossip_dot_v1_dot_discovery__pb2.DiscoveryServiceListMachineChecksResponse.FromString,
             options,
             channel_credentials,
             insecure,

@@ -31,11 +31,13 @@ class DiscoveryServiceStub:
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
-    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+    Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+    different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+    replicated: health checks, and renewals at the same node, stay local.
 
-    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-    weight, a host name, no end, or tags that this release would hide.
+    While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+    for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+    `external_node`.
     """
 
     @_typing.overload
@@ -52,11 +54,11 @@ class DiscoveryServiceStub:
     """
     Register: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterRequest, _discovery_pb2.DiscoveryServiceRegisterResponse]
     """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
-    node moves the registration there.
+    node moves a registration with a TTL there. A permanent one then lasts at both nodes, with the new definition.
     """
     Heartbeat: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceHeartbeatRequest, _discovery_pb2.DiscoveryServiceHeartbeatResponse]
-    """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
-    this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+    """Reports the result of a check that is a `heartbeat`, to every running node that has the registration. Fails with
+    INVALID_ARGUMENT if the instance is registered without such a check, or if the request fits several checks.
     """
     Deregister: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterRequest, _discovery_pb2.DiscoveryServiceDeregisterResponse]
     """Removes an instance, regardless of how and at which nodes it was registered."""
@@ -77,8 +79,9 @@ class DiscoveryServiceStub:
     `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
     List: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListRequest, _discovery_pb2.DiscoveryServiceListResponse]
-    """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
-    `is_foreign` ones, so the same address may appear once for each site.
+    """Lists instances regardless of health, ordered by service, address and port, a page at a time. The permanent
+    registrations of a node that is down are unhealthy. It includes the `is_foreign` instances, so the same address may
+    appear once for each site.
     """
     StartMaintenance: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceStartMaintenanceRequest, _discovery_pb2.DiscoveryServiceStartMaintenanceResponse]
     """Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
@@ -92,6 +95,14 @@ class DiscoveryServiceStub:
     """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
     ListMaintenance: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListMaintenanceRequest, _discovery_pb2.DiscoveryServiceListMaintenanceResponse]
     """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
+    RegisterMachineCheck: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterMachineCheckRequest, _discovery_pb2.DiscoveryServiceRegisterMachineCheckResponse]
+    """Adds or replaces a check of this node's machine. It applies to all permanent registrations of the node, and lasts
+    until it is deregistered. The caller must be allowed to register every service. A node has at most 64 such checks.
+    """
+    DeregisterMachineCheck: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterMachineCheckRequest, _discovery_pb2.DiscoveryServiceDeregisterMachineCheckResponse]
+    """Removes a check of this node's machine. The caller must be allowed to register every service."""
+    ListMachineChecks: _grpc.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListMachineChecksRequest, _discovery_pb2.DiscoveryServiceListMachineChecksResponse]
+    """Lists the checks of all machines, ordered by node, a page at a time."""
 
 @_typing.type_check_only
 class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
@@ -99,11 +110,13 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
-    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+    Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+    different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+    replicated: health checks, and renewals at the same node, stay local.
 
-    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-    weight, a host name, no end, or tags that this release would hide.
+    While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+    for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+    `external_node`.
     """
 
     def __init__(self, channel: _aio.Channel) -> None: ...
@@ -117,11 +130,11 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     """
     Register: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterRequest, _discovery_pb2.DiscoveryServiceRegisterResponse]  # type: ignore[assignment]
     """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
-    node moves the registration there.
+    node moves a registration with a TTL there. A permanent one then lasts at both nodes, with the new definition.
     """
     Heartbeat: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceHeartbeatRequest, _discovery_pb2.DiscoveryServiceHeartbeatResponse]  # type: ignore[assignment]
-    """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
-    this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+    """Reports the result of a check that is a `heartbeat`, to every running node that has the registration. Fails with
+    INVALID_ARGUMENT if the instance is registered without such a check, or if the request fits several checks.
     """
     Deregister: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterRequest, _discovery_pb2.DiscoveryServiceDeregisterResponse]  # type: ignore[assignment]
     """Removes an instance, regardless of how and at which nodes it was registered."""
@@ -142,8 +155,9 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     `max_watchers` rejects the call with reason WATCH_LIMIT.
     """
     List: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListRequest, _discovery_pb2.DiscoveryServiceListResponse]  # type: ignore[assignment]
-    """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
-    `is_foreign` ones, so the same address may appear once for each site.
+    """Lists instances regardless of health, ordered by service, address and port, a page at a time. The permanent
+    registrations of a node that is down are unhealthy. It includes the `is_foreign` instances, so the same address may
+    appear once for each site.
     """
     StartMaintenance: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceStartMaintenanceRequest, _discovery_pb2.DiscoveryServiceStartMaintenanceResponse]  # type: ignore[assignment]
     """Takes an instance, or all instances on a node's machine, out of every lookup until EndMaintenance. That needs no
@@ -157,17 +171,27 @@ class DiscoveryServiceAsyncStub(DiscoveryServiceStub):
     """Ends the maintenance of an instance, or that of a node. Neither ends the other."""
     ListMaintenance: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListMaintenanceRequest, _discovery_pb2.DiscoveryServiceListMaintenanceResponse]  # type: ignore[assignment]
     """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
+    RegisterMachineCheck: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceRegisterMachineCheckRequest, _discovery_pb2.DiscoveryServiceRegisterMachineCheckResponse]  # type: ignore[assignment]
+    """Adds or replaces a check of this node's machine. It applies to all permanent registrations of the node, and lasts
+    until it is deregistered. The caller must be allowed to register every service. A node has at most 64 such checks.
+    """
+    DeregisterMachineCheck: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceDeregisterMachineCheckRequest, _discovery_pb2.DiscoveryServiceDeregisterMachineCheckResponse]  # type: ignore[assignment]
+    """Removes a check of this node's machine. The caller must be allowed to register every service."""
+    ListMachineChecks: _aio.UnaryUnaryMultiCallable[_discovery_pb2.DiscoveryServiceListMachineChecksRequest, _discovery_pb2.DiscoveryServiceListMachineChecksResponse]  # type: ignore[assignment]
+    """Lists the checks of all machines, ordered by node, a page at a time."""
 
 class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
     """Service discovery: the instances of each service, with their addresses and health. An instance is registered on one
     node, and replicates to all nodes within milliseconds. It disappears from lookups when its client disconnects, when
     its TTL expires, when it is deregistered, or when its node is DEAD or LEFT.
 
-    Service, address and port identify an instance. Its registrations at all nodes are merged, so draining, renewing and
-    deregistering work at any node. Only changes are replicated: health checks, and renewals at the same node, stay local.
+    Service, address and port identify an instance, which may have several registrations: at different nodes, or with
+    different IDs. It serves if any of them does. Draining, renewing and deregistering work at any node. Only changes are
+    replicated: health checks, and renewals at the same node, stay local.
 
-    While a member runs release 0.12.0, a new registration fails with INCOMPATIBLE_PROTOCOL if it has an ID, metadata, a
-    weight, a host name, no end, or tags that this release would hide.
+    While a member runs release 0.13.0, a new registration fails with INCOMPATIBLE_PROTOCOL if that release would hide it:
+    for a name that is no DNS label in lower case, port 0, over 64 tags, a second ID at the same node and port, or
+    `external_node`.
     """
 
     @_abc_1.abstractmethod
@@ -191,7 +215,7 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceRegisterResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceRegisterResponse]]:
         """Registers an instance with a TTL, or until it is deregistered. To renew or change it, call again. A call at another
-        node moves the registration there.
+        node moves a registration with a TTL there. A permanent one then lasts at both nodes, with the new definition.
         """
 
     @_abc_1.abstractmethod
@@ -200,8 +224,8 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _discovery_pb2.DiscoveryServiceHeartbeatRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceHeartbeatResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceHeartbeatResponse]]:
-        """Reports the health of an instance whose check is a `heartbeat`. A permanent registration at another node moves to
-        this one. Fails with INVALID_ARGUMENT if the instance is registered without such a check, or in another node's file.
+        """Reports the result of a check that is a `heartbeat`, to every running node that has the registration. Fails with
+        INVALID_ARGUMENT if the instance is registered without such a check, or if the request fits several checks.
         """
 
     @_abc_1.abstractmethod
@@ -252,8 +276,9 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _discovery_pb2.DiscoveryServiceListRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceListResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceListResponse]]:
-        """Lists instances regardless of health, ordered by service, address and port, a page at a time. It includes the
-        `is_foreign` ones, so the same address may appear once for each site.
+        """Lists instances regardless of health, ordered by service, address and port, a page at a time. The permanent
+        registrations of a node that is down are unhealthy. It includes the `is_foreign` instances, so the same address may
+        appear once for each site.
         """
 
     @_abc_1.abstractmethod
@@ -285,5 +310,31 @@ class DiscoveryServiceServicer(metaclass=_abc_1.ABCMeta):
         context: _ServicerContext,
     ) -> _typing.Union[_discovery_pb2.DiscoveryServiceListMaintenanceResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceListMaintenanceResponse]]:
         """Lists the instances and nodes that are in maintenance, including those that are not running, a page at a time."""
+
+    @_abc_1.abstractmethod
+    def RegisterMachineCheck(
+        self,
+        request: _discovery_pb2.DiscoveryServiceRegisterMachineCheckRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceRegisterMachineCheckResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceRegisterMachineCheckResponse]]:
+        """Adds or replaces a check of this node's machine. It applies to all permanent registrations of the node, and lasts
+        until it is deregistered. The caller must be allowed to register every service. A node has at most 64 such checks.
+        """
+
+    @_abc_1.abstractmethod
+    def DeregisterMachineCheck(
+        self,
+        request: _discovery_pb2.DiscoveryServiceDeregisterMachineCheckRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceDeregisterMachineCheckResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceDeregisterMachineCheckResponse]]:
+        """Removes a check of this node's machine. The caller must be allowed to register every service."""
+
+    @_abc_1.abstractmethod
+    def ListMachineChecks(
+        self,
+        request: _discovery_pb2.DiscoveryServiceListMachineChecksRequest,
+        context: _ServicerContext,
+    ) -> _typing.Union[_discovery_pb2.DiscoveryServiceListMachineChecksResponse, _abc.Awaitable[_discovery_pb2.DiscoveryServiceListMachineChecksResponse]]:
+        """Lists the checks of all machines, ordered by node, a page at a time."""
 
 def add_DiscoveryServiceServicer_to_server(servicer: DiscoveryServiceServicer, server: _typing.Union[_grpc.Server, _aio.Server]) -> None: ...

@@ -143,7 +143,7 @@ class ListingCheck:
 
     def _check(self, name: str, expected: _Expectation, observer: SimulatedRegistry) -> str:
         host, now, call = observer.host, self._world.now, expected.registration
-        is_listed = any(one.health == instances.HEALTHY for _, one in instances.iter_instances(host.store, name))
+        is_listed = any(one.health == instances.HEALTHY for _, one in observer.state.catalog.iter_instances(name))
         if call is not None and not call.registry.is_serving:
             expected.until = min(expected.until, call.registry.last_served + FAILOVER_GRACE)
         is_met = is_listed == (call is not None)

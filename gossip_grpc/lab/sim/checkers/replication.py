@@ -7,10 +7,10 @@ from typing import Any
 
 from gossip_grpc.core.cleanup.fold_planner import HEIR_PREFIX
 from gossip_grpc.core.conditions.suspension import SUSPENSION_NAME
-from gossip_grpc.core.crdt.failover_grace import FENCE_PREFIX
 from gossip_grpc.core.crdt.lease_sums import PERIOD_MILLISECONDS, LeaseSums
 from gossip_grpc.core.crdt.leases import lease_of
 from gossip_grpc.core.model.archive import ARCHIVE_PREFIX
+from gossip_grpc.core.model.fence_keys import FENCE_PREFIX
 from gossip_grpc.core.model.records import (
     SYSTEM_KINDS,
     USER_KINDS,
@@ -40,6 +40,9 @@ LEASE_RECOVERY_GRACE = 30.0
 
 _DERIVED_KINDS = (*SYSTEM_KINDS, Kind.COUNTER_RECEIPT, Kind.COUNTER_VOID)
 """Kinds of records that the core derives, and that no client writes directly."""
+
+_REGISTRY_PREFIXES = instances.PREFIX, instances.OWN_PREFIX, instances.EXTERNAL_PREFIX, FENCE_PREFIX
+"""The records that services.py and catalog.py check."""
 
 
 def check_reflection(world: World, truth: GroundTruth) -> Iterator[str]:
@@ -82,7 +85,7 @@ def check_invention(_world: World, truth: GroundTruth) -> Iterator[str]:
                 record.kind in _DERIVED_KINDS
                 or is_fold_share(record)
                 or (record.kind is Kind.REGISTER and slot.startswith((PRELOAD_PREFIX, ARCHIVE_PREFIX, HEIR_PREFIX)))
-                or (record.kind is Kind.REGISTER and slot.startswith((instances.PREFIX, FENCE_PREFIX)))  # services.py
+                or (record.kind is Kind.REGISTER and slot.startswith(_REGISTRY_PREFIXES))
                 or (record.kind is Kind.REGISTER and slot.endswith(SUSPENSION_NAME))  # conditions/sessions.py
             ):
                 continue

@@ -33,7 +33,9 @@ def check_services(world: World, truth: GroundTruth) -> Iterator[str]:
         yield from _check_reconnects(service, events, registries)
         allowed, reason = _expect_listing(service, events, registries, truth)
         for host in truth.hosts:
-            found = [one.health for _, one in instances.iter_instances(host.store, service)]
+            found = [
+                one.health for _, one in world.services.registries[host.name].state.catalog.iter_instances(service)
+            ]
             state = "gone" if not found else "draining" if found == [instances.DRAINING] else "serving"
             if state not in allowed:
                 yield f"{service} is {state} at {host.name}, although {reason}"

@@ -19,6 +19,7 @@ from gossip_grpc.node.server.access.rights import (
     narrow_topics,
     permission_error,
     require_admin,
+    require_registration,
     require_subscribe,
 )
 from gossip_grpc.node.server.methods import RpcMethod
@@ -30,6 +31,7 @@ from gossip_grpc.process.security.access import (
     Rights,
     admin_rights,
     matches_prefix,
+    matches_service,
     token_hash,
 )
 from gossip_grpc.process.security.sources import ReloadingCredentials, ReloadingValue
@@ -198,7 +200,23 @@ class AccessGuard:
 
     def find_services(self, caller: Caller | None, service: str) -> tuple[str, ...]:
         """Like `find_readable`, for one service, or for all if the name is empty. See `matches_service`."""
-        return self.find_readable(caller, Data.SERVICE, service and service + END_OF_NAME)
+        return self.find_readable(caller, Data.SERVICE, service and service.lower() + END_OF_NAME)
+
+    def may_register(self, caller: Caller | None, service: str) -> bool:
+        """Whether `require_registration` passes."""
+        if caller is None or self._access is None:
+            return True
+        return matches_service(self._find_rights(caller).writes.get(Data.SERVICE, ()), service)
+
+    def require_any_registration(self, caller: Caller | None) -> None:
+        """Raise LocalError unless an authenticated caller may register at least one service."""
+        if caller is not None and self._access is not None and not self._find_rights(caller).writes.get(Data.SERVICE):
+            raise permission_error("the caller may not register any service")
+
+    def require_registration(self, caller: Caller | None, service: str) -> None:
+        """Raise LocalError unless an authenticated caller may register a service, or for an empty name all of them."""
+        if caller is not None and self._access is not None:
+            require_registration(self._find_rights(caller), service)
 
     def find_topics(self, caller: Caller | None, request: event_pb2.EventServiceSubscribeRequest) -> list[str]:
         """Like `find_readable`, for the topics of a subscription."""

@@ -29,6 +29,7 @@ from gossip_grpc.gen.gossip.v1 import (
 from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.calls.pages import PAGE_BYTES
 from gossip_grpc.node.copies.unconfirmed import encode_unconfirmed
+from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.peers.new_seeds import MAX_NEW_SEEDS, join_seeds
 from gossip_grpc.node.peers.pings import ping, ping_timeout
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
@@ -60,8 +61,9 @@ MAX_WAIT_MILLISECONDS = 30 * 86_400_000
 class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     """Serves the calls about the node and its cluster."""
 
-    def __init__(self, node: RunningNode) -> None:
+    def __init__(self, node: RunningNode, registry: Registry) -> None:
         self._node = node
+        self._registry = registry
 
     async def GetStatus(
         self, request: cluster_pb2.ClusterServiceGetStatusRequest, context: Any
@@ -314,6 +316,7 @@ class ClusterServicer(cluster_pb2_grpc.ClusterServiceServicer):
     ) -> cluster_pb2.ClusterServiceLeaveAfterHandoverResponse:
         deadline = self._find_wait_deadline(request, context, DEFAULT_HANDOVER_TIMEOUT)
         self._node.sessions.check_joined()
+        self._registry.state.require_shared_registrations()
         copies = await self._node.copies.hand_over(deadline, client_of(context))
         peers = await self._leave_and_stop(is_retiring=True)
         return cluster_pb2.ClusterServiceLeaveAfterHandoverResponse(peers=peers, copies=copies)

@@ -12,7 +12,7 @@ from gossip_grpc.core.members.membership import MemberState
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import query_pb2, query_pb2_grpc
 from gossip_grpc.node.calls.caller import client_of
-from gossip_grpc.node.discovery.checks import decode_seconds
+from gossip_grpc.node.discovery.check_plans import decode_seconds
 from gossip_grpc.node.queries.asking import AskedQuery
 from gossip_grpc.node.queries.responders import check_query_name, payload_size, stopping_error
 from gossip_grpc.node.server.running_node import RunningNode

@@ -9,13 +9,13 @@ from functools import partial
 from gossip_grpc.common.platforms.clocks import seconds_since_boot
 from gossip_grpc.errors import LocalError, Reason
 from gossip_grpc.gen.gossip.v1 import query_pb2
-from gossip_grpc.node.peers.channels import DECIDE, READ_HISTORY
+from gossip_grpc.node.peers.channels import CHANGE_REGISTRATION, DECIDE, READ_HISTORY
 from gossip_grpc.node.queries.responders import OnAnswer
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.statuses import status_of
 from gossip_grpc.process.runtime.tasks import TaskSupervisor
 
-RELAYED_METHODS = (DECIDE, READ_HISTORY)
+RELAYED_METHODS = (DECIDE, READ_HISTORY, CHANGE_REGISTRATION)
 
 MAX_RUNNING_CALLS, MAX_RUNNING_BYTES = 512, 32 << 20
 """The relayed calls that a node serves at a time, and the size of their requests. Further ones are not executed."""

@@ -1,209 +1,143 @@
-"""The endpoints under `agent/` that manage the node's own instances, as permanent registrations."""
+"""The endpoints under `agent/` that change the node's table of permanent registrations, and no other node's."""
 
-from collections.abc import Iterable
-from copy import copy
+from functools import partial
 from typing import Any
 
+from gossip_grpc.common.instance_lists import find_weight_unit
 from gossip_grpc.errors import LocalError, NotFoundError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.gen.gossip.v1.discovery_pb2 import DiscoveryServiceRegisterRequest, Instance, Registration
-from gossip_grpc.node.discovery import instances
-from gossip_grpc.node.discovery.labels import CHECK_ID, check_labels
-from gossip_grpc.node.web.consul import documents
-from gossip_grpc.node.web.consul.definitions import parse_body, parse_definition
-from gossip_grpc.node.web.consul.queries import Query
-from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
-from gossip_grpc.node.web.consul.results import Result, build_list_result
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import CheckStatus, Instance
+from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
+from gossip_grpc.node.discovery import folding, rows
+from gossip_grpc.node.discovery.check_plans import MAX_NOTES_LENGTH
+from gossip_grpc.node.discovery.probes import Result as CheckOutcome
+from gossip_grpc.node.discovery.rows import OwnCheck, Row
+from gossip_grpc.node.server.access import callers
+from gossip_grpc.node.server.servicers.permanent import PermanentCalls
+from gossip_grpc.node.web.consul import agent_reads, definitions, documents
+from gossip_grpc.node.web.consul.requests import ConsulRequest
+from gossip_grpc.node.web.consul.results import Result
 
 DEFAULT_REASON = "requested through Consul's API, without a reason"
 
 
-def query_services(request: ConsulRequest) -> Query:
-    async def read() -> Result:
-        services = map(documents.describe_service, await _list_own(request))
-        return build_list_result(request, {service["ID"]: service for service in services})
-
-    return Query(read)
-
-
-def query_service(request: ConsulRequest) -> Query:
-    async def read() -> Result:
-        return build_list_result(request, documents.describe_service(await _find_by_id(request)))
-
-    return Query(read)
-
-
-def query_checks(request: ConsulRequest) -> Query:
-    async def read() -> Result:
-        checks = map(documents.describe_check, await _list_own(request))
-        return build_list_result(request, {check["CheckID"]: check for check in checks})
-
-    return Query(read)
-
-
 async def register(request: ConsulRequest) -> Result:
-    registration, starts_passing = parse_definition(request.body)
-    check_id = registration.metadata.get(CHECK_ID) or documents.CHECK_ID_PREFIX + registration.id
-    if (owner := await _find_by_check(request, check_id)) is not None and owner.id != registration.id:
-        raise LocalError(f"another instance at this node has the check ID {check_id[:80]!r}; use another ID")
-    asked = DiscoveryServiceRegisterRequest(registration=registration, is_permanent=True)
-    try:
-        response = await request.call("DiscoveryService/Register", asked)
-    except LocalError as error:
-        # Conflicts are checked last, so an invalid definition never removes the instance that it was to replace.
-        check_labels(Instance(id=registration.id), "registration.")
-        if error.field != "registration.id" or (former := await _find_replaced(request, registration)) is None:
-            raise
-        response = await _replace(request, former, asked)
-    if starts_passing and response.instance.cause_code == instances.UNVERIFIED:
-        await _send_heartbeat(request, response.instance, "")
+    stored, checks = definitions.parse_registration(request.body, callers.address_of(request.caller))
+    _authorize(request, stored.instance.service)
+    if (former := request.registry.state.table.rows.get(stored.instance.id)) is not None:
+        _keep_exact_weights(stored, former)
+    replaces = request.read_flag("replace-existing-checks")
+    await _calls(request).register(stored.instance.id, stored, checks, lambda _: not replaces, request.caller)
     return Result()
 
 
-async def _find_replaced(request: ConsulRequest, registration: Registration) -> Instance | None:
-    """Return the instance that a registration replaces.
-
-    That is the one with its ID, or else a failed one in its place: many applications choose a new ID at each start,
-    and could otherwise never register again after a crash.
-    """
-    former, rivals = await _find_by_local_id(request, registration.id), await _list_rivals(request, registration)
-    if former is None and len(rivals) == 1 and rivals[0].health == instances.UNHEALTHY and not rivals[0].cause_code:
-        former = rivals.pop()
-    if rivals:
-        raise LocalError(f"this service, address and port already have the ID {rivals[0].id!r}; deregister that first")
-    return former
-
-
-async def _replace(request: ConsulRequest, former: Instance, asked: DiscoveryServiceRegisterRequest) -> Any:
-    request.authorize("DiscoveryService/DeregisterScoped", _build_removal(former))
-    if former.maintenance.service:  # in Consul it stays with the ID
-        await _start_maintenance(request, asked.registration, former.maintenance.reason)
-    if former.id != asked.registration.id:
-        await _remove(request, former)
-    with request.registry.replacing(former):
-        return await request.call("DiscoveryService/Register", asked)
+def _keep_exact_weights(stored: StoredRegistration, former: Row) -> None:
+    """A client that sends back the `Weights` that it has read means the native ones, of which those are the ratio."""
+    unit = find_weight_unit([former.instance.weight])
+    shown = documents.describe_service(documents.Registration(former.id, former.instance, (), former.stored), unit)
+    given = documents.describe_service(
+        documents.Registration(former.id, stored.instance, (), stored), find_weight_unit([])
+    )
+    if unit != find_weight_unit([]) and shown["Weights"] == given["Weights"]:
+        stored.instance.weight = former.instance.weight
+        stored.warning_weight = former.stored.warning_weight
+        if not former.stored.HasField("warning_weight"):
+            stored.ClearField("warning_weight")
 
 
 async def deregister(request: ConsulRequest) -> Result:
-    await _remove(request, await _find_by_id(request))
+    found = agent_reads.find_registration(request, request.name, is_write=True)
+    scope = discovery_pb2.DEREGISTER_SCOPE_NODE
+    asked = discovery_pb2.DiscoveryServiceDeregisterScopedRequest(**_identify(found.instance), scope=scope, id=found.id)
+    if (row := request.registry.state.table.rows.get(found.id)) is None or row.stored.file:
+        await request.call("DiscoveryService/DeregisterScoped", asked)
+        return Result()
+    _authorize(request, row.instance.service)
+    table = request.registry.state.table
+    table.check_writable(is_urgent=True)
+    await _calls(request).apply(lambda _: table.remove(row, "it was deregistered"))
     return Result()
 
 
-async def set_maintenance(request: ConsulRequest) -> Result:
+async def register_check(request: ConsulRequest) -> Result:
+    registration_id, check = definitions.parse_separate_check(request.body)
+    await _calls(request).add_check(registration_id, check, request.caller)
+    return Result()
+
+
+async def deregister_check(request: ConsulRequest) -> Result:
+    """An unknown check is no error, as in the Consul against which we test."""
+    request.registry.state.table.check_writable(is_urgent=True)
+    if (check := request.registry.state.table.checks.get(request.name)) is not None:
+        _authorize(request, request.registry.state.table.row_of(check).instance.service)
+        await _calls(request).remove_check(check, request.caller)
+    return Result()
+
+
+async def set_service_maintenance(request: ConsulRequest) -> Result:
+    found = agent_reads.find_registration(request, request.name, is_write=True)
+    await _set_maintenance(request, request.registry.state.table.rows.get(found.id), _identify(found.instance))
+    return Result()
+
+
+async def set_machine_maintenance(request: ConsulRequest) -> Result:
+    await _set_maintenance(request, request.registry.state.table.machine, {"node_id": request.node.config.node_id})
+    return Result()
+
+
+async def _set_maintenance(request: ConsulRequest, row: Row | None, subject: dict[str, Any]) -> None:
+    """Change a row's check. An instance with a connection or a TTL has no row, and gets a native order instead."""
     if not request.read_parameter("enable"):
         raise LocalError("enable is missing; set it to true or false", field="enable")
-    is_enabled, instance = request.read_flag("enable"), await _find_by_id(request)
-    if is_enabled:
-        await _start_maintenance(request, instance, request.read_parameter("reason") or DEFAULT_REASON)
-    else:
-        await _end_maintenance(request, instance)
-    return Result()
+    table, reason = request.registry.state.table, request.read_parameter("reason")[:MAX_NOTES_LENGTH] or DEFAULT_REASON
+    _authorize(request, subject.get("service", ""))
+    if not request.read_flag("enable"):
+        if row is not None:
+            await _calls(request).apply(lambda _: table.end_maintenance(row))
+        await _calls(request).end_orders(discovery_pb2.Maintenance(**subject), request.caller)  # they look the same
+    elif row is None:
+        asked = discovery_pb2.DiscoveryServiceStartMaintenanceRequest(**subject, reason=reason)
+        await request.call("DiscoveryService/StartMaintenance", asked)
+    elif rows.maintenance_id_of(row.id) not in row.checks:  # a second call keeps the first reason
+        await _calls(request).apply(partial(table.start_maintenance, row, reason))
 
 
-async def pass_check(request: ConsulRequest) -> Result:
-    return await _report(request, "")
-
-
-async def fail_check(request: ConsulRequest) -> Result:
-    return await _report(request, request.read_parameter("note") or "reported as critical")
+async def report(status: CheckStatus.ValueType, request: ConsulRequest) -> Result:
+    return _report(request, CheckOutcome(status, request.read_parameter("note")))
 
 
 async def update_check(request: ConsulRequest) -> Result:
-    update = parse_body(request.body, ("Status", "Output"))
-    status, output = update.read("Status", str), update.read("Output", str)
-    if status not in ("passing", "critical"):
-        raise unsupported_error(f"the status {status[:40]!r}", "report passing or critical")
-    return await _report(request, "" if status == "passing" else output or "reported as critical")
+    update = definitions.parse_body(request.body, ("Status", "Output"))
+    return _report(
+        request, CheckOutcome(definitions.read_status(update, folding.NO_RESULT), update.read("Output", str))
+    )
 
 
-async def _report(request: ConsulRequest, problem: str) -> Result:
-    instance = await _find_by_check(request, request.name)
-    if instance is None or not await _send_heartbeat(request, instance, problem):
-        raise NotFoundError(f"Unknown check ID {request.name[:300]!r}; call the node where it was registered")
+def _report(request: ConsulRequest, outcome: CheckOutcome) -> Result:
+    table = request.registry.state.table
+    if outcome.status == folding.NO_RESULT:
+        raise LocalError("Status is missing; report passing, warning or critical", field="Status")
+    table.check_writable(is_urgent=True)
+    check: OwnCheck | None = table.checks.get(request.name)
+    if check is None:
+        raise NotFoundError(
+            f"Unknown check ID {request.name[:300]!r}; {agent_reads.name_other_nodes(request, is_check=True)}"
+        )
+    _authorize(request, table.row_of(check).instance.service)
+    if not check.heartbeat:
+        raise LocalError(f"the check {check.id!r} has no TTL, so it takes no reports")
+    request.registry.step(partial(table.on_heartbeat, check, outcome))
     return Result()
 
 
-async def _send_heartbeat(request: ConsulRequest, instance: Instance, problem: str) -> bool:
-    asked = discovery_pb2.DiscoveryServiceHeartbeatRequest(**_identify(instance), problem=problem)
-    return bool((await request.call("DiscoveryService/Heartbeat", asked)).found)
+def _authorize(request: ConsulRequest, service: str) -> None:
+    """Raise LocalError unless the caller may register a service, or for an empty name all of them."""
+    request.authorize("DiscoveryService/Heartbeat", discovery_pb2.DiscoveryServiceHeartbeatRequest(service=service))
 
 
-async def _remove(request: ConsulRequest, instance: Instance) -> None:
-    await request.call("DiscoveryService/DeregisterScoped", _build_removal(instance))
+def _calls(request: ConsulRequest) -> PermanentCalls:
+    return PermanentCalls(request.node, request.registry)
 
 
-def _build_removal(instance: Instance) -> discovery_pb2.DiscoveryServiceDeregisterScopedRequest:
-    scope = discovery_pb2.DEREGISTER_SCOPE_NODE
-    return discovery_pb2.DiscoveryServiceDeregisterScopedRequest(**_identify(instance), scope=scope)
-
-
-async def _start_maintenance(request: ConsulRequest, instance: Instance | Registration, reason: str) -> None:
-    asked = discovery_pb2.DiscoveryServiceStartMaintenanceRequest(**_identify(instance), reason=reason)
-    asked.ends_with_instance = True  # as in Consul
-    await request.call("DiscoveryService/StartMaintenance", asked)
-
-
-async def _end_maintenance(request: ConsulRequest, instance: Instance) -> None:
-    asked = discovery_pb2.DiscoveryServiceEndMaintenanceRequest(**_identify(instance))
-    await request.call("DiscoveryService/EndMaintenance", asked)
-
-
-async def _list_rivals(request: ConsulRequest, registration: Registration) -> list[Instance]:
-    """Return the instances with another ID that may have a registration's service, address and port."""
-    address = registration.address and instances.check_host(registration.address)
-    return [
-        one
-        for one in await _list_own(request, registration.service)
-        if one.port == registration.port and address in ("", one.address) and one.id not in ("", registration.id)
-    ]
-
-
-def _identify(instance: Instance | Registration) -> dict[str, Any]:
+def _identify(instance: Instance) -> dict[str, Any]:
     return {"service": instance.service, "address": instance.address, "port": instance.port}
-
-
-async def _find_by_id(request: ConsulRequest) -> Instance:
-    found = await _find_by_local_id(request, request.name)
-    if found is None:  # a native registration may have no ID of its own
-        found = next((one for one in await _list_own(request) if documents.id_of(one) == request.name), None)
-    if found is None:
-        raise NotFoundError(f"Unknown service ID {request.name[:300]!r}; call the node where it was registered")
-    return found
-
-
-async def _find_by_check(request: ConsulRequest, check_id: str) -> Instance | None:
-    """Return the instance that has a check. Only one with an ID can get its heartbeats here."""
-    local_id = request.registry.find_id_by_check(check_id) or check_id.removeprefix(documents.CHECK_ID_PREFIX)
-    found = await _find_by_local_id(request, local_id)
-    return found if found is not None and documents.check_id_of(found) == check_id else None
-
-
-async def _find_by_local_id(request: ConsulRequest, local_id: str) -> Instance | None:
-    if not local_id:  # it would select all
-        return None
-    page = await request.call("DiscoveryService/List", discovery_pb2.DiscoveryServiceListRequest(local_id=local_id))
-    return next(iter(_select_own(request, page.instances)), None)
-
-
-async def _list_own(request: ConsulRequest, service: str = "") -> list[Instance]:
-    return _select_own(request, await _list_all(request, service))
-
-
-def _select_own(request: ConsulRequest, listed: Iterable[Instance]) -> list[Instance]:
-    """Return this node's registrations of some instances. A listing has only the latest one of any node."""
-    found, store = [], request.node.engine.store
-    for one in listed:
-        if one.node_id == store.origin.node_id:
-            found.append(one)
-        elif (own := instances.instance_at(store, instances.key_of(one, store.origin.node_id))) is not None:
-            found.append(own := copy(own))
-            if one.HasField("maintenance"):
-                own.health, own.cause = one.health, one.cause
-                own.maintenance.CopyFrom(one.maintenance)
-    return found
-
-
-async def _list_all(request: ConsulRequest, service: str = "") -> list[Instance]:
-    asked = discovery_pb2.DiscoveryServiceListRequest(service=service)
-    pages = await request.list_pages("DiscoveryService/List", asked)
-    return [one for page in pages for one in page.instances if not one.is_foreign]

@@ -1,23 +1,26 @@
-"""Converts the JSON of Consul's service and check definitions to a registration."""
+"""Converts the JSON of Consul's service and check definitions to native ones, with Consul's defaults made explicit."""
 
 import json
+from base64 import b64encode
 from collections.abc import Collection
-from typing import Any, NamedTuple
-from urllib.parse import urlsplit
+from contextlib import suppress
+from typing import Any
+from urllib.parse import unquote, urlsplit
 
 from google.protobuf.duration_pb2 import Duration
 
 from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT
-from gossip_grpc.common.parsing import is_loopback
 from gossip_grpc.errors import LocalError
-from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Registration
-from gossip_grpc.node.discovery.labels import CHECK_ID
-from gossip_grpc.node.web.consul import documents
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, CheckStatus, Instance
+from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
+from gossip_grpc.node.discovery import folding, instances, labels
+from gossip_grpc.node.discovery.check_plans import without_credentials
+from gossip_grpc.node.server.servicers.permanent import check_reachable
+from gossip_grpc.node.web.consul.documents import STATUSES
 from gossip_grpc.node.web.consul.requests import parse_seconds, unsupported_error
 from gossip_grpc.node.wire.common import encode_duration
-from gossip_grpc.process.config import addresses
 
-DEFAULT_CHECK_TIMEOUT = 10
+DEFAULT_CHECK_TIMEOUT, MIN_INTERVAL = 10, 1
 """Seconds, as in Consul."""
 
 MIN_DEREGISTER_AFTER = 60
@@ -26,20 +29,17 @@ MIN_DEREGISTER_AFTER = 60
 _MAX_SECONDS = 10**9
 """Fits a protobuf Duration. The native call has the real limits."""
 
-_WEIGHT_UNITS = {str(unit): unit for unit in range(1, DEFAULT_WEIGHT + 1) if DEFAULT_WEIGHT % unit == 0}
-_SERVICE_FIELDS = ("ID", "Name", "Address", "Port", "Tags", "Meta", "Weights", "Check", "Checks")
-_CHECK_KINDS = ("TTL", "HTTP", "TCP", "GRPC")
-_HEARTBEAT_FIELDS = ("CheckID", "Name", "Notes", "Status", "DeregisterCriticalServiceAfter", *_CHECK_KINDS)
-_PROBE_FIELDS = ("Interval", "Timeout", "Method", "TLSSkipVerify", "SuccessBeforePassing", "FailuresBeforeCritical")
-_CHECK_LABELS = {"CheckID": CHECK_ID, "Name": documents.CHECK_NAME, "Notes": documents.CHECK_NOTES}
+SERVICE_FIELDS = "ID", "Address", "Port", "Tags", "Meta", "Weights", "TaggedAddresses", "EnableTagOverride"
+PROBE_KINDS = "HTTP", "TCP", "GRPC"
+
+_SCRIPT_FIELDS = "Args", "ScriptArgs", "Script", "Shell", "DockerContainerID"
+_CHECK_FIELDS = (
+    *("CheckID", "Name", "Notes", "Status", "ServiceID", "DeregisterCriticalServiceAfter", "OutputMaxSize"),
+    *("TTL", *PROBE_KINDS, *_SCRIPT_FIELDS, "Interval", "Timeout"),
+    *("Method", "Header", "Body", "DisableRedirects", "TLSSkipVerify", "TLSServerName"),
+    *("SuccessBeforePassing", "FailuresBeforeWarning", "FailuresBeforeCritical"),
+)
 _TYPE_NAMES = {str: "a string", int: "an integer", bool: "true or false", list: "a list", dict: "an object"}
-
-
-class Definition(NamedTuple):
-    """A service definition. `starts_passing` asks for a first heartbeat."""
-
-    registration: Registration
-    starts_passing: bool
 
 
 class Fields:
@@ -56,9 +56,9 @@ class Fields:
         self._path = path
         self._values: dict[str, Any] = {}
         for name, value in given.items():
-            if not _is_empty(value):
-                if (found := names.get(name.lower().replace("_", ""))) is None:
-                    raise unsupported_error(f"the field {path + name[:80]!r}")
+            if (found := names.get(name.lower().replace("_", ""))) is None and not _is_unused(value):
+                raise unsupported_error(f"the field {path + name[:80]!r}")
+            if found is not None and not _is_empty(value):
                 self._values[found] = value
 
     def __contains__(self, name: str) -> bool:
@@ -94,101 +94,153 @@ def parse_body(body: bytes, known: Collection[str]) -> Fields:
     return Fields(document, known)
 
 
-def parse_definition(body: bytes) -> Definition:
-    """Convert the body of `agent/service/register`. The native call validates the result.
+def guess_names(body: bytes) -> tuple[str, str]:
+    """Return the name and the ID in a definition that may be malformed, for a log."""
+    with suppress(ValueError, RecursionError, AttributeError):
+        given = {name.lower(): value for name, value in json.loads(body).items()}
+        if isinstance(given.get("service"), dict):
+            given = {name.lower(): value for name, value in given["service"].items()}
+        name, registration_id = given.get("name") or given.get("service") or "", given.get("id") or ""
+        return ascii(name).strip("'"), ascii(registration_id).strip("'")
+    return "", ""
+
+
+def parse_registration(body: bytes, caller_address: str | None) -> tuple[StoredRegistration, list[Check]]:
+    """Convert the body of `agent/service/register`. The table validates the checks.
 
     Raises:
-        LocalError: the definition is malformed, or has a part that a node cannot honour.
+        LocalError: the definition is invalid, or has a part that a node cannot honour.
     """
-    service = parse_body(body, _SERVICE_FIELDS)
-    tags, metadata = service.read("Tags", list), service.read("Meta", dict)
-    if not all(isinstance(text, str) for text in (*tags, *metadata.values())):
-        raise LocalError("Tags and Meta must contain only strings")
-    if reserved := documents.RESERVED_METADATA & metadata.keys():
-        raise LocalError(f"the name {min(reserved)} in Meta is reserved; use another one", field="Meta")
-    if (unit := _WEIGHT_UNITS.get(metadata.pop(documents.WEIGHT_UNIT, str(DEFAULT_WEIGHT)))) is None:
-        raise LocalError(f"{documents.WEIGHT_UNIT} in Meta must divide {DEFAULT_WEIGHT}; omit it", field="Meta")
-    registration = Registration(
-        id=service.read("ID", str) or service.read("Name", str),
-        service=service.read("Name", str),
-        address=service.read("Address", str),
+    service = parse_body(body, ("Name", *SERVICE_FIELDS, "Check", "Checks"))
+    checks = [_convert_check(Fields(one, _CHECK_FIELDS, "Check.")) for one in list_checks(service)]
+    return convert_service(service, "Name", caller_address), checks
+
+
+def parse_separate_check(body: bytes) -> tuple[str, Check]:
+    """Convert the body of `agent/check/register`. Returns the ID of its service, which is empty for the machine."""
+    fields = parse_body(body, ("ID", *_CHECK_FIELDS))
+    if not (check := _convert_check(fields)).name:
+        raise LocalError("Name is missing; give the check a name", field="Name")
+    check.id = fields.read("ID", str) or check.id or check.name
+    return fields.read("ServiceID", str), check
+
+
+def list_checks(fields: Fields) -> list[object]:
+    return [one for one in (fields.read("Check", dict), *fields.read("Checks", list)) if not _is_unused(one)]
+
+
+def convert_service(service: Fields, name_field: str, caller_address: str | None) -> StoredRegistration:
+    """Return a valid registration. Without an address, it has that of its node."""
+    tags, address = service.read("Tags", list), service.read("Address", str)
+    if not all(isinstance(tag, str) for tag in tags):
+        raise LocalError("Tags must contain only strings", field="Tags")
+    weights = Fields(service.read("Weights", dict), ("Passing", "Warning"), "Weights.")
+    passing, warning = (weights.read_count(name, MAX_WEIGHT // DEFAULT_WEIGHT) for name in ("Passing", "Warning"))
+    passing, warning = (passing, warning) if passing or warning else (1, 1)
+    instance = Instance(
+        service=instances.check_service(service.read(name_field, str), name_field),
+        id=service.read("ID", str) or service.read(name_field, str),
+        address=address and check_reachable(address, caller_address, "Address"),
         port=service.read_count("Port", 65_535),
-        tags=tags,
-        metadata=metadata,
+        tags=labels.check_tags(filter(None, tags), "Tags"),
+        metadata=read_texts(service, "Meta"),
+        weight=labels.check_weight(passing * DEFAULT_WEIGHT, "Weights.Passing"),
+        health=instances.HEALTHY,
+        is_permanent=True,
     )
-    if "Weights" in service:
-        weights = Fields(service.read("Weights", dict), ("Passing", "Warning"), "Weights.")
-        registration.weight = unit * weights.read_count("Passing", MAX_WEIGHT // unit)
-        if (warning := unit * weights.read_count("Warning", MAX_WEIGHT // unit) // DEFAULT_WEIGHT) != 1:
-            registration.metadata[documents.WARNING_WEIGHT] = str(warning)
-    checks = [one for one in (service.read("Check", dict), *service.read("Checks", list)) if not _is_empty(one)]
-    if len(checks) > 1:
-        raise unsupported_error("a service with several checks", "combine them into one")
-    return Definition(registration, bool(checks) and _add_check(registration, checks[0]))
-
-
-def _add_check(registration: Registration, given: object) -> bool:
-    """Add a check to a registration, and return whether it starts as passing."""
-    check = Fields(given, (*_HEARTBEAT_FIELDS, *_PROBE_FIELDS), "Check.")
-    kinds = [kind for kind in _CHECK_KINDS if kind in check]
-    if len(kinds) != 1:
-        raise LocalError(f"Check must have exactly one of {', '.join(_CHECK_KINDS)}", field="Check")
-    status = check.read("Status", str) or "critical"
-    if status != "critical" and (status, kinds[0]) != ("passing", "TTL"):
-        raise unsupported_error(f"the initial status {status[:40]!r} of this check", "omit Status")
-    if kinds == ["TTL"]:
-        check = Fields(given, _HEARTBEAT_FIELDS, "Check.")
-        registration.check.heartbeat.CopyFrom(check.read_duration("TTL") or Duration())
-    else:
-        registration.check.CopyFrom(_convert_probe(check, kinds[0], registration.address))
-    if (seconds := check.read_duration("DeregisterCriticalServiceAfter")) is not None:
-        is_short = seconds.seconds < MIN_DEREGISTER_AFTER
-        registration.check.deregister_after.CopyFrom(Duration(seconds=MIN_DEREGISTER_AFTER) if is_short else seconds)
-    registration.metadata.update(
-        {label: check.read(name, str) for name, label in _CHECK_LABELS.items() if name in check}
+    labels.check_labels(instance)
+    stored = StoredRegistration(
+        instance=instance, warning_weight=warning * DEFAULT_WEIGHT, has_node_address=not address
     )
-    if registration.metadata.get(CHECK_ID) == documents.CHECK_ID_PREFIX + registration.id:
-        del registration.metadata[CHECK_ID]
-    return status == "passing"
+    stored.enable_tag_override = service.read("EnableTagOverride", bool)
+    for name, given in service.read("TaggedAddresses", dict).items():
+        tagged = Fields(given, ("Address", "Port"), "TaggedAddresses.")
+        stored.tagged_addresses[name].address = tagged.read("Address", str)
+        stored.tagged_addresses[name].port = tagged.read_count("Port", 65_535)
+    labels.check_metadata({name: one.address for name, one in stored.tagged_addresses.items()}, "TaggedAddresses")
+    return stored
 
 
-def _convert_probe(check: Fields, kind: str, address: str) -> Check:
-    if check.read("Method", str).upper() not in ("", "GET"):
-        raise unsupported_error("a check with another method than GET")
-    if (interval := check.read_duration("Interval")) is None:
-        raise LocalError("Check.Interval is missing; give the time between two checks", field="Check.Interval")
-    target = check.read(kind, str)
+def read_texts(fields: Fields, name: str) -> dict[str, str]:
+    if not all(isinstance(text, str) for text in fields.read(name, dict).values()):
+        raise LocalError(f"{name} must contain only strings", field=name)
+    return fields.read(name, dict)
+
+
+def read_status(fields: Fields, default: CheckStatus.ValueType) -> CheckStatus.ValueType:
+    text = fields.read("Status", str)
+    if (found := next((status for status, name in STATUSES.items() if name == text), None)) is None and text:
+        raise LocalError(f"Status is {text[:40]!r}; expected passing, warning or critical", field="Status")
+    return found or default
+
+
+def _convert_check(fields: Fields) -> Check:
+    if any(name in fields for name in _SCRIPT_FIELDS):
+        raise unsupported_error("a script in a check from a client", "put the check into the node's services file")
+    heartbeat = fields.read_duration("TTL")
+    kinds = [kind for kind in PROBE_KINDS if kind in fields]
+    if len(kinds) + (heartbeat is not None) != 1:
+        raise LocalError(f"a check must have exactly one of TTL, {', '.join(PROBE_KINDS)}", field="Check")
+    check = Check(heartbeat=heartbeat) if heartbeat is not None else _convert_probe(fields, kinds[0])
+    check.id, check.name, check.notes = (fields.read(name, str) for name in ("CheckID", "Name", "Notes"))
+    check.initial_status = read_status(fields, folding.CRITICAL)
+    if (seconds := fields.read_duration("DeregisterCriticalServiceAfter")) is not None:
+        check.deregister_after.CopyFrom(_at_least(seconds, MIN_DEREGISTER_AFTER))
+    return check
+
+
+def _convert_probe(fields: Fields, kind: str) -> Check:
+    if (interval := fields.read_duration("Interval")) is None:
+        raise LocalError("Interval is missing; give the time between two checks", field="Check.Interval")
+    check = Check(
+        target=fields.read(kind, str) if kind == "HTTP" else f"{kind.lower()}://{fields.read(kind, str)}",
+        interval=_at_least(interval, MIN_INTERVAL),
+        timeout=fields.read_duration("Timeout") or Duration(seconds=DEFAULT_CHECK_TIMEOUT),
+        failures=fields.read_count("FailuresBeforeCritical", 65_535) or 1,
+        failures_before_warning=fields.read_count("FailuresBeforeWarning", 65_535),
+        successes=fields.read_count("SuccessBeforePassing", 65_535) or 1,
+        resolves_host=True,
+    )
     if kind == "HTTP":
-        target = _convert_url(target, address, skips_verification=check.read("TLSSkipVerify", bool))
-    else:
-        target = f"{kind.lower()}://{target}"
-    return Check(
-        target=target,
-        interval=interval,
-        timeout=check.read_duration("Timeout") or Duration(seconds=DEFAULT_CHECK_TIMEOUT),
-        failures=check.read_count("FailuresBeforeCritical", 65_535) or 1,
-        successes=check.read_count("SuccessBeforePassing", 65_535) or 1,
-    )
+        _add_request(check, fields)
+    return check
 
 
-def _convert_url(target: str, address: str, *, skips_verification: bool) -> str:
-    """Return a check's URL. Reject those that a node would accept, but would not check as Consul does."""
-    malformed = "Check.HTTP must be a URL such as http://10.0.0.5:8080/health"
+def _add_request(check: Check, fields: Fields) -> None:
+    check.method, check.body = fields.read("Method", str), fields.read("Body", str)
+    check.has_warnings, check.follows_redirects = True, not fields.read("DisableRedirects", bool)
+    check.verifies_certificate = not fields.read("TLSSkipVerify", bool)
+    check.tls_server_name = fields.read("TLSServerName", str)
+    for name, values in fields.read("Header", dict).items():
+        if not (isinstance(values, list | None) and all(isinstance(value, str) for value in values or ())):
+            raise LocalError("Header must have a list of strings for each name", field="Check.Header")
+        for value in values or ():
+            check.headers.add(name=name, value=value)
     try:
-        url = urlsplit(target)
-        host, has_port = url.hostname or "", url.port is not None
+        url = urlsplit(check.target)
     except ValueError:
-        raise LocalError(malformed, field="Check.HTTP") from None
-    if not host or url.scheme not in ("http", "https"):
-        raise LocalError(malformed, field="Check.HTTP")
-    if url.scheme == "https" and not skips_verification:
-        raise unsupported_error("verifying the certificate of a check", "set TLSSkipVerify")
-    if not (addresses.is_ip(host) or is_loopback(host) or host == address.lower()):
-        raise unsupported_error("a check of another host than the service's Address", "use that address in the URL")
-    if has_port:
-        return target
-    port = 443 if url.scheme == "https" else 80  # a node would take the instance's port
-    return url._replace(netloc=f"{url.netloc.removesuffix(':')}:{port}").geturl()
+        url = urlsplit("")
+    if not url.hostname or url.scheme not in ("http", "https"):
+        raise LocalError("HTTP must be a URL such as http://10.0.0.5:8080/health", field="Check.HTTP")
+    if url.username is not None:  # a header stays at the node, whereas release 0.13.0 replicates a target
+        credentials = unquote(f"{url.username}:{url.password or ''}").encode()
+        check.headers.add(name="Authorization", value=f"Basic {b64encode(credentials).decode()}")
+        check.target = without_credentials(check.target)
+
+
+def _at_least(duration: Duration, seconds: int) -> Duration:
+    return Duration(seconds=seconds) if duration.seconds < seconds else duration
+
+
+def _is_unused(value: object, depth: int = 4) -> bool:
+    """Whether a value says nothing, such as the `Proxy` of Go's client, which is an object of empty objects."""
+    if not (isinstance(value, dict) and depth):
+        return not value
+    # An empty SidecarService asks for a sidecar with defaults.
+    has_sidecar = any(
+        name.lower().replace("_", "") == "sidecarservice" and one is not None for name, one in value.items()
+    )
+    return not has_sidecar and all(_is_unused(one, depth - 1) for one in value.values())
 
 
 def _is_empty(value: object) -> bool:

@@ -2,6 +2,7 @@
 
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import Member
+from gossip_grpc.node.discovery.voter_service import list_voter_instances
 from gossip_grpc.node.server.diagnostics.conditions import has_linearizable_conditions
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.queries import Query
@@ -53,24 +54,32 @@ def find_member(request: ConsulRequest, name: str) -> Member:
 
 def query_self(request: ConsulRequest) -> Query:
     config = request.node.config
-    own = Member(node_id=config.node_id, peer_address=request.node.peer_address, zone=config.zone)
-    node = documents.describe_node(own, request.datacenter)
+    node = documents.describe_member(config.node_id, request.node.peer_address, config.zone, request.datacenter)
     document = {
-        "Config": {"Datacenter": request.datacenter, "NodeName": own.node_id},
-        "Member": {"Name": own.node_id, "Addr": node["Address"]},
+        "Config": {"Datacenter": request.datacenter, "NodeName": config.node_id},
+        "Member": {"Name": config.node_id, "Addr": node["Address"]},
         "Meta": node["Meta"],
     }
     return _query_constant(request, document)
 
 
 def query_leader(request: ConsulRequest) -> Query:
+    return _query_constant(request, _find_leader(request))
+
+
+def query_peers(request: ConsulRequest) -> Query:
+    voters = [addresses.join(one.address, one.port) for one in list_voter_instances(request.node.engine)]
+    return _query_constant(request, voters or list(filter(None, [_find_leader(request)])))
+
+
+def _find_leader(request: ConsulRequest) -> str:
     """The leader is the deciding member, or the node itself if its site has no voters. A minority has none."""
     node, address = request.node, ""
     if node.sync_state.has_majority:
         has_voters = has_linearizable_conditions(node.engine)
         name = node.engine.conditions.order.select_member() if has_voters else node.config.node_id
         address = find_member(request, name).peer_address
-    return _query_constant(request, address)
+    return address
 
 
 def query_datacenters(request: ConsulRequest) -> Query:

@@ -1,12 +1,10 @@
 """A read of Consul's API, and the changes after which its result may differ."""
 
 from collections.abc import AsyncGenerator, Awaitable, Callable
-from contextlib import aclosing
 from typing import NamedTuple
 
 from gossip_grpc.core.model.changes import RegisterUpdate
 from gossip_grpc.errors import NotReadyError, Reason
-from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.response_budget import NoRoomError, Reservation, require_room
 from gossip_grpc.node.watch.feeds import Interest
@@ -52,16 +50,6 @@ async def follow_keys(
             is_same = log.can_resume(feed, seen) and not feed.count_after(seen) and status is node.sync_state.status
             if is_same and not log.closed:
                 await log.waits.wait(feed)
-    raise NotReadyError("the node is stopping; use another one", reason=Reason.STOPPING)
-
-
-async def follow_members(request: ConsulRequest) -> AsyncGenerator[int]:
-    """Follow the members, and the node's sync status."""
-    asked = cluster_pb2.ClusterServiceWatchMembersRequest(report_sync=True)
-    async with aclosing(request.open_stream("ClusterService/WatchMembers", asked)) as events:
-        async for event in events:
-            if event.resume_token:  # the snapshot has none
-                yield 1
     raise NotReadyError("the node is stopping; use another one", reason=Reason.STOPPING)
 
 

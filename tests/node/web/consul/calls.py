@@ -5,6 +5,7 @@ import json
 from typing import Any, NamedTuple
 
 from gossip_grpc import Node
+from gossip_grpc.node.web.consul.documents import find_worst_status
 from tests.node.web.test_http import ask_strictly
 from tests.support.nodes import until
 from tests.support.processes import DEADLINE
@@ -70,5 +71,5 @@ async def wait_for(node: Node, path: str, status: int = 200) -> Reply:
 async def wait_for_health(node: Node, wanted: dict[str, str]) -> None:
     """Follow the service `web` until its instances have these statuses, by their IDs."""
     reply = await wait_for(node, "health/service/web")
-    while {one["Service"]["ID"]: one["Checks"][0]["Status"] for one in reply.document} != wanted:
+    while {one["Service"]["ID"]: find_worst_status(one["Checks"]) for one in reply.document} != wanted:
         reply = await get(node, f"health/service/web?index={reply.version}")

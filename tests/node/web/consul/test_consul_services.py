@@ -7,13 +7,9 @@ import pytest
 
 from gossip_grpc import Node, ResourceExhaustedError
 from gossip_grpc.errors import LocalError
-from gossip_grpc.gen.gossip.v1.discovery_pb2 import Maintenance
-from gossip_grpc.node.discovery import instances, maintenance, stale_orders
-from gossip_grpc.node.server.servicers import maintenance as maintenance_calls
 from gossip_grpc.node.web.consul import definitions
-from gossip_grpc.node.web.consul.definitions import parse_definition
-from gossip_grpc.node.web.consul.requests import ConsulRequest
-from tests.node.copies.test_copies import cut_off, heal
+from gossip_grpc.node.web.consul.definitions import parse_registration
+from tests.node.copies.test_copies import cut_off
 from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
 from tests.support.nodes import agree, cluster, config, until
 
@@ -24,11 +20,15 @@ async def test_a_definition_comes_back_in_every_listing(node: Node) -> None:
     await register(node, ID="web-1", Check=check, **labels)
     [entry] = (await get(node, "health/service/web?tag=v2&passing=1&dc=dc1")).document
     service = {"ID": "web-1", "Service": "web", "Address": "127.0.0.1", "Port": 80, "EnableTagOverride": False}
-    assert entry["Service"] == service | labels
+    tagged = {name: {"Address": "127.0.0.1", "Port": 80} for name in ("lan_ipv4", "wan_ipv4")}
+    assert entry["Service"] == service | labels | {"TaggedAddresses": tagged}
     assert (entry["Node"]["Node"], entry["Node"]["Address"]) == ("a", "127.0.0.1")
-    assert entry["Checks"][0].items() >= {"CheckID": "beat", "Name": "Beat", "Notes": "n", "Status": "passing"}.items()
-    for path in ("health/checks/web", "health/state/any", "health/state/passing"):
-        assert (await get(node, path)).document == entry["Checks"]
+    liveness, own = entry["Checks"]
+    assert own.items() >= {"CheckID": "beat", "Name": "Beat", "Notes": "n", "Status": "passing", "Type": "ttl"}.items()
+    assert (liveness["CheckID"], liveness["Status"]) == ("serfHealth", "passing")
+    assert (await get(node, "health/checks/web")).document == [own]
+    for path in ("health/state/any", "health/state/passing", "health/node/a"):
+        assert (await get(node, path)).document == [own, liveness]
     for path in ("health/state/critical", "health/service/web?tag=v2&tag=v3", "catalog/service/other"):
         assert (await get(node, path)).document == []
     [flat] = (await get(node, "catalog/service/web")).document
@@ -37,19 +37,20 @@ async def test_a_definition_comes_back_in_every_listing(node: Node) -> None:
     assert (await get(node, "catalog/nodes")).document == [entry["Node"]]
     assert (await get(node, "agent/services")).document == {"web-1": entry["Service"]}
     assert (await get(node, "agent/service/web-1")).document == entry["Service"]
-    assert (await get(node, "agent/checks")).document == {"beat": entry["Checks"][0]}
-    assert (await get(node, "health/node/a")).document == entry["Checks"]
-    assert (await get(node, "catalog/node/a")).document == {
-        "Node": entry["Node"],
-        "Services": {"web-1": entry["Service"]},
-    }
+    assert (await get(node, "agent/checks")).document == {"beat": own}
+    found = (await get(node, "catalog/node/a")).document
+    assert (found["Node"], list(found["Services"]), found["Services"]["web-1"]) == (
+        entry["Node"],
+        ["web-1"],
+        entry["Service"],
+    )
+    assert (await get(node, "catalog/node-services/a")).document["Services"] == list(found["Services"].values())
+    assert (await get(node, "status/peers")).document == [node.peer_address]
     assert [(await get(node, f"{kind}/node/b")).document for kind in ("health", "catalog")] == [[], None]
     assert [(one["Name"], one["Status"]) for one in (await get(node, "agent/members")).document] == [("a", 1)]
     assert (await get(node, "agent/self")).document["Config"] == {"Datacenter": "dc1", "NodeName": "a"}
     assert (await get(node, "status/leader")).document == node.peer_address
     assert [one.weight for one in await node.resolve("web")] == [500]
-    other = {"Name": "db", "Port": 1, "Check": check}
-    assert (await send(node, "PUT", "agent/service/register", other)).status == 400
 
 
 async def test_the_weights_of_both_apis_keep_their_ratios(node: Node) -> None:
@@ -65,26 +66,14 @@ async def test_the_weights_of_both_apis_keep_their_ratios(node: Node) -> None:
     assert [one.weight async for one in node.instances()] == [100, 300, 100, 5]
 
 
-@pytest.mark.parametrize("source", ["agent/services", "catalog/node/a"])
-async def test_a_service_that_is_read_and_registered_again_keeps_its_weights(node: Node, source: str) -> None:
+async def test_a_service_that_is_read_and_registered_again_keeps_its_weights(node: Node) -> None:
     await register(node, port=1, ID="usual", Weights={"Passing": 90, "Warning": 2})
-    await node.renew("web", 2, address="127.0.0.1", weight=5)
-    before = (await get(node, source)).document
-    for service in before.get("Services", before).values():
+    await node.register_permanently("web", 2, address="127.0.0.1", weight=5)
+    before = (await get(node, "agent/services")).document
+    for service in before.values():
         await register(node, service["Service"], **{name: service[name] for name in ("ID", "Port", "Meta", "Weights")})
     assert [one.weight async for one in node.instances()] == [9_000, 5]
-    assert (await get(node, source)).document == before
-    assert (await get(node, "agent/service/usual")).document["Weights"] == {"Passing": 90, "Warning": 2}
-
-
-async def test_a_heartbeat_finds_its_own_check_id_without_a_listing(
-    node: Node, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.delattr(ConsulRequest, "list_pages")
-    for check_id in ("old", "new"):
-        await register(node, Check={"CheckID": check_id, "TTL": "1h"})
-    statuses = [(await send(node, "PUT", f"agent/check/pass/{one}")).status for one in ("old", "service:web", "new")]
-    assert (statuses, len(await node.resolve("web"))) == ([404, 404, 200], 1)
+    assert (await get(node, "agent/services")).document == before
 
 
 async def test_a_native_instance_gets_an_id(node: Node) -> None:
@@ -104,7 +93,7 @@ async def test_a_ttl_check_is_critical_at_first_and_after_it_expires(node: Node)
     await put(node, "agent/check/update/service:web", {"Status": "passing", "Output": "fine"})
     await put(node, "agent/check/fail/service:web?note=disk%20full")
     assert (await get(node, "health/state/critical")).document[0]["Output"] == "disk full"
-    assert (await send(node, "PUT", "agent/check/update/service:web", {"Status": "warning"})).status == 501
+    assert (await send(node, "PUT", "agent/check/update/service:web", {"Status": "fine"})).status == 400
     for unknown in ("check/pass/web", "check/pass/service:", "service/deregister/db", "service/deregister/"):
         assert (await send(node, "PUT", f"agent/{unknown}")).status == 404
 
@@ -145,7 +134,7 @@ async def test_an_id_moves_to_another_port_unless_the_new_definition_is_invalid(
     await register(node, port=1, ID="one")
     await register(node, port=2, ID="two")
     waiting = await block(node, "health/state/any?", await get(node, "health/state/any"))
-    for fields in ({"Port": 2}, {"Port": 3, "Tags": ["a\nb"]}):
+    for fields in ({"Port": 3, "Check": {"TTL": "0.1s"}}, {"Port": 3, "Tags": ["a\nb"]}):
         assert (await send(node, "PUT", "agent/service/register", {"ID": "one", "Name": "web", **fields})).status == 400
     assert not waiting.done()
     await register(node, port=3, ID="two")
@@ -162,7 +151,7 @@ async def test_an_id_is_listed_throughout_its_move(tmp_path: Path) -> None:
         await register(node, port=1)
         moving, counts = asyncio.create_task(register(node, port=2)), set()
         while not moving.done():
-            counts.add(len(list(instances.iter_instances(node.engine.store))))
+            counts.add(len(list(node.registry.catalog.iter_instances())))
             await asyncio.sleep(0)
         assert (counts, [one.port for one in await node.resolve("web")]) == ({1}, [2])
 
@@ -170,11 +159,9 @@ async def test_an_id_is_listed_throughout_its_move(tmp_path: Path) -> None:
 async def test_maintenance_follows_an_id_to_another_port(node: Node) -> None:
     await register(node, port=1)
     await put(node, "agent/service/maintenance/web?enable=true&reason=disk")
-    left = Maintenance(service="web", address="127.0.0.1", port=2, reason="a move that failed a minute ago")
-    maintenance_calls.start_maintenance(node.engine, left, node.driver.now() - 60, ends_with_instance=True)
     await register(node, port=2)
     [entry] = (await get(node, "health/service/web")).document
-    assert (entry["Service"]["Port"], entry["Checks"][0]["Status"], entry["Checks"][0]["Notes"]) == (
+    assert (entry["Service"]["Port"], entry["Checks"][1]["Status"], entry["Checks"][1]["Notes"]) == (
         2,
         "critical",
         "disk",
@@ -196,10 +183,6 @@ async def list_reasons(node: Node) -> list[str]:
     return [one.reason async for one in node.list_maintenance()]
 
 
-async def wait_for_no_maintenance(node: Node) -> None:
-    await until(lambda: not maintenance.read_orders(node.engine.store).by_key)
-
-
 async def test_maintenance_ends_when_the_node_gives_up_on_the_instance(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -215,44 +198,17 @@ async def test_maintenance_ends_when_the_node_gives_up_on_the_instance(
 async def test_a_native_maintenance_outlasts_a_deregistration(node: Node) -> None:
     await register(node)
     await node.start_maintenance("web", 80, address="127.0.0.1", reason="disk")
-    for path in ("deregister/web", "maintenance/web?enable=true&reason=disk", "deregister/web"):
+    for path in ("deregister/web", "deregister/web"):
         await put(node, f"agent/service/{path}")
         await register(node)
         assert await list_reasons(node) == ["disk"]
-
-
-async def test_maintenance_lasts_until_the_last_node_loses_the_instance() -> None:
-    async with cluster(2) as nodes:
-        for node in nodes:
-            await register(node, Address="192.0.2.7")
-        await put(nodes[0], "agent/service/maintenance/web?enable=true&reason=disk")
-        await agree(*nodes)
-        await put(nodes[0], "agent/service/deregister/web")
-        assert await list_reasons(nodes[0]) == ["disk"]
-        await put(nodes[1], "agent/service/deregister/web")
-        await wait_for_no_maintenance(nodes[1])
-
-
-@pytest.mark.parametrize("size", [2, 3], ids=["minority", "majority"])
-async def test_a_deregistration_keeps_the_maintenance_of_an_instance_beyond_a_partition(size: int) -> None:
-    async with cluster(size) as (one, other, *rest):
-        for node in (one, other):
-            await register(node, Address="192.0.2.7")
-        await put(one, "agent/service/maintenance/web?enable=true&reason=disk")
-        await agree(one, other, *rest)
-        await cut_off(other, one, *rest)
-        await until(lambda: "n1" in one.engine.store.leases.down)
-        await put(one, "agent/service/deregister/web")
-        heal(one, other, *rest)
-        await wait_for_health(one, {"web": "critical"})
-        assert await list_reasons(one) == ["disk"]
+    assert list((await get(node, "agent/checks")).document) == ["_service_maintenance:web"]
+    await put(node, "agent/service/maintenance/web?enable=false")
+    assert await list_reasons(node) == []
 
 
 @pytest.mark.parametrize("is_forgotten", [False, True])
-async def test_an_instance_returns_in_maintenance_with_its_node(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, *, is_forgotten: bool
-) -> None:
-    monkeypatch.setattr(stale_orders, "REGISTRATION_TIMEOUT", 0)
+async def test_an_instance_returns_in_maintenance_with_its_node(tmp_path: Path, *, is_forgotten: bool) -> None:
     async with cluster(2) as (one, other):
         settings = config("c", one, data_dir=str(tmp_path))
         async with Node(settings) as node:
@@ -260,9 +216,10 @@ async def test_an_instance_returns_in_maintenance_with_its_node(
             await register(node)
             await put(node, "agent/service/maintenance/web?enable=true&reason=disk")
             await agree(one, other, node)
-        await wait_for_health(one, {})
+        await until(lambda: one.registry.catalog.presence.has_failed("c"))
         if is_forgotten:
             await one.forget("c")
+            await wait_for_health(one, {})
         async with Node(settings) as node:
             await node.wait_ready()
             await register(node)
@@ -271,8 +228,7 @@ async def test_an_instance_returns_in_maintenance_with_its_node(
             await wait_for_health(one, {"web": "critical"})
 
 
-async def test_a_new_instance_inherits_no_maintenance_from_a_forgotten_one(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(stale_orders, "REGISTRATION_TIMEOUT", 0)
+async def test_a_new_instance_inherits_no_maintenance_from_a_forgotten_one() -> None:
     async with cluster(3, failover_grace=0) as (one, other, lost):
         await register(lost, Address="192.0.2.7")
         await put(lost, "agent/service/maintenance/web?enable=true")
@@ -284,33 +240,17 @@ async def test_a_new_instance_inherits_no_maintenance_from_a_forgotten_one(monke
         assert len(await one.resolve("web")) == 1
 
 
-async def test_the_maintenance_of_a_forgotten_instance_makes_room_for_another(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(maintenance_calls, "MAX_ORDERS", 2)
-    async with cluster(3) as (one, other, lost):
-        for port, node in enumerate((one, lost), 1):
-            await register(node, port=port, Address="192.0.2.7")
-            await put(node, f"agent/service/maintenance/web?enable=true&reason={node.config.node_id}")
-        await agree(one, other, lost)
-        await lost.stop()
-        await until(lambda: "n2" in one.engine.store.leases.down)
-        with pytest.raises(ResourceExhaustedError):
-            await one.start_maintenance("web", 3, address="192.0.2.7", reason="disk")
-        await one.forget("n2")
-        await one.start_maintenance("web", 3, address="192.0.2.7", reason="disk")
-        assert await list_reasons(one) == ["n0", "disk"]
-
-
 @pytest.mark.parametrize(
     ("check", "target"),
     [
-        ('"HTTP": "http://web.test/up?a=b", "Header": {}', "http://web.test:80/up?a=b"),
+        ('"HTTP": "http://web.test/up?a=b", "Header": {}', "http://web.test/up?a=b"),
         ('"http": "https://localhost:8443/", "tls_skip_verify": true, "Method": "GET"', "https://localhost:8443/"),
         ('"GRPC": "web.test:9/shop", "GRPCUseTLS": false', "grpc://web.test:9/shop"),
     ],
 )
 def test_one_result_of_a_probe_decides(check: str, target: str) -> None:
     body = f'{{"Name": "web", "Address": "web.test", "Port": 1, "Check": {{{check}, "Interval": "1m0s"}}}}'
-    found = parse_definition(body.encode()).registration.check
+    [found] = parse_registration(body.encode(), None)[1]
     assert (found.target, found.interval.seconds, found.timeout.seconds) == (target, 60, 10)
     assert (found.failures, found.successes) == (1, 1)
 
@@ -318,13 +258,11 @@ def test_one_result_of_a_probe_decides(check: str, target: str) -> None:
 @pytest.mark.parametrize(
     ("fields", "complaint"),
     [
-        ('"Checks": [{"TTL": "1s"}, {"TTL": "2s"}]', "several checks"),
-        ('"Check": {"Args": ["true"], "Interval": "1s"}', "Check.Args"),
-        ('"Check": {"HTTP": "http://localhost/", "Interval": "1s", "Method": "POST"}', "method"),
-        ('"Check": {"HTTP": "https://localhost/", "Interval": "1s"}', "TLSSkipVerify"),
-        ('"Check": {"HTTP": "http://other.test/", "Interval": "1s"}', "another host"),
-        ('"Check": {"TCP": "localhost:1", "Interval": "1s", "Status": "passing"}', "initial status"),
-        ('"Check": {"TTL": "1s", "Interval": "1s"}', "Check.Interval"),
+        ('"Check": {"Args": ["true"], "Interval": "1s"}', "a script"),
+        ('"Check": {"HTTP": "localhost/", "Interval": "1s"}', "must be a URL"),
+        ('"Check": {"TCP": "localhost:1"}', "Interval is missing"),
+        ('"Check": {"TTL": "1s", "TCP": "localhost:1"}', "exactly one"),
+        ('"Check": {"TTL": "1s", "Status": "fine"}', "expected passing"),
         ('"Check": {"TTL": "soon"}', "expected a duration"),
         ('"Checks": [7]', "JSON object"),
         ('"Connect": {"SidecarService": {}}', "Connect"),
@@ -332,12 +270,11 @@ def test_one_result_of_a_probe_decides(check: str, target: str) -> None:
         ('"Port": -1', "out of range"),
         ('"Tags": [1]', "only strings"),
         ('"Tags": ["\\ud800"]', "not valid JSON"),
-        ('"Meta": {"consul-check-id": "a"}', "reserved"),
     ],
 )
 def test_a_definition_that_cannot_be_honoured_is_rejected(fields: str, complaint: str) -> None:
     with pytest.raises(LocalError, match=complaint):
-        parse_definition(f'{{"Name": "web", {fields}}}'.encode())
+        parse_registration(f'{{"Name": "web", {fields}}}'.encode(), None)
 
 
 async def test_an_index_is_valid_at_every_node_and_a_minority_serves_only_stale_lists() -> None:
@@ -385,23 +322,6 @@ async def test_a_registration_and_an_index_survive_a_restart(tmp_path: Path) -> 
         await wait_for_health(node, {})
 
 
-async def test_a_restarted_node_gives_no_empty_list_before_it_has_checked_its_instances(tmp_path: Path) -> None:
-    async with cluster(2) as (one, _):
-        settings = config("c", one, data_dir=str(tmp_path))
-        async with Node(settings) as node:
-            await node.wait_ready()
-            await register(node, Check={"TTL": "2s", "Status": "passing"})
-            await wait_for(node, "catalog/services")
-            await put(node, "agent/check/pass/service:web")
-        await wait_for_health(one, {})
-        await get(one, "kv/a?stale&index=1&wait=3s")  # outlasts the heartbeat
-        async with Node(settings) as node:
-            await wait_for(node, "health/service/web")
-            assert (await get(node, "health/service/web?passing")).status == 500
-            await put(node, "agent/check/pass/service:web")
-            assert len((await get(node, "health/service/web?passing")).document) == 1
-
-
 async def test_a_tag_matches_in_any_case(node: Node) -> None:
     await register(node, Tags=["Primary"])
     for path in ("health/service/web?tag=primary", "catalog/service/web?tag=PRIMARY"):
@@ -411,22 +331,7 @@ async def test_a_tag_matches_in_any_case(node: Node) -> None:
 def test_a_critical_instance_stays_for_at_least_a_minute() -> None:
     for given, seconds in ("1s", 60), ("2m", 120):
         body = f'{{"Name": "web", "Check": {{"TTL": "30s", "DeregisterCriticalServiceAfter": "{given}"}}}}'
-        assert parse_definition(body.encode()).registration.check.deregister_after.seconds == seconds
-
-
-async def test_a_new_id_takes_the_place_of_one_whose_check_has_failed(node: Node) -> None:
-    async def register_as(name: str) -> int:
-        body = {"ID": name, "Name": "web", "Port": 80, "Check": {"TTL": "1h"}}
-        return (await send(node, "PUT", "agent/service/register", body)).status
-
-    assert [await register_as(name) for name in ("old", "new")] == [200, 400]
-    await put(node, "agent/check/pass/service:old")
-    assert await register_as("new") == 400
-    await put(node, "agent/check/fail/service:old")
-    assert await register_as("in\nvalid") == 400
-    assert list((await get(node, "agent/services")).document) == ["old"]
-    assert await register_as("new") == 200
-    assert list((await get(node, "agent/services")).document) == ["new"]
+        assert parse_registration(body.encode(), None)[1][0].deregister_after.seconds == seconds
 
 
 async def test_each_of_two_nodes_shows_its_own_id_of_an_instance() -> None:
@@ -440,7 +345,7 @@ async def test_each_of_two_nodes_shows_its_own_id_of_an_instance() -> None:
             name = node.config.node_id
             assert list((await get(node, "agent/services")).document) == [name]
             assert (await get(node, f"agent/service/{name}")).document["ID"] == name
-            assert list((await get(node, "agent/checks")).document) == [f"_service_maintenance:{name}"]
+            assert list((await get(node, "agent/checks")).document) == ["_service_maintenance:n1"] * (name == "n1")
 
 
 async def test_a_query_of_one_node_returns_when_it_joins(node: Node) -> None:

@@ -1,0 +1,88 @@
+"""Keeps the services of the node's services file (`definitions.py`) in its table."""
+
+import asyncio
+from collections.abc import Awaitable, Callable
+from functools import partial
+
+from gossip_grpc.errors import ConfigError, ProtocolError
+from gossip_grpc.node.discovery import definitions
+from gossip_grpc.node.discovery.registry import Registry
+from gossip_grpc.process.runtime.logs import get_logger
+from gossip_grpc.process.runtime.tasks import TaskSupervisor, run_in_daemon_thread
+
+FILE_POLL_INTERVAL = 1.0
+"""Seconds between reads of the file. A change applies after two identical reads, in case the file is being written."""
+
+FILE_READ_TIMEOUT = 10.0
+"""Seconds after which a slow read of the file is reported."""
+
+
+class ServicesFile:
+    """Keeps the services of a file registered. If the file becomes invalid, the previous services stay registered.
+
+    Args:
+        address: returns the current default address of services.
+        background: the node's task supervisor, which records rejected files.
+    """
+
+    def __init__(
+        self, path: str, address: Callable[[], Awaitable[str]], registry: Registry, background: TaskSupervisor
+    ) -> None:
+        self._path = path
+        self._address = address
+        self._registry = registry
+        self._content: str | None = None
+        self._applied: tuple[str, str] | None = None
+        self._reading: asyncio.Future[str] | None = None
+        self._refused = background.rejected_files
+        self._log = get_logger(node_id=background.node_id)
+
+    async def watch_file(self, ready: Callable[[], Awaitable[object]]) -> None:
+        """Wait for `ready`, which returns once the node accepts writes, and then poll the file until cancelled."""
+        await ready()
+        logged = ""
+        while True:
+            problem = ""
+            try:
+                await self._poll_file()
+            except (ConfigError, ProtocolError) as error:
+                problem = str(error)
+            if problem:
+                self._refused[self._path] = problem
+            else:
+                self._refused.pop(self._path, None)
+            if problem not in ("", logged):
+                self._log.error(
+                    "cannot load the services file; keeping the previous services and retrying", error=problem
+                )
+            logged = problem
+            await asyncio.sleep(FILE_POLL_INTERVAL)
+
+    async def _poll_file(self) -> None:
+        """Apply a changed file or address."""
+        before, self._content = self._content, await self._read_file()
+        present = self._content, await self._address()
+        is_settled = self._applied is None or self._content == before
+        if self._registry.is_closed or present == self._applied or not is_settled:
+            return
+        machine, *services = definitions.parse_services(self._path, *present)
+        self._registry.set_address(present[1])
+        self._registry.step(partial(self._registry.state.apply_file, [machine, *services]))
+        self._applied = present
+        self._log.info("registered the services of a file", file=self._path, services=len(services))
+
+    async def _read_file(self) -> str:
+        """Read the file in a thread. While the disk hangs, later calls share that one thread."""
+        reading = self._reading = self._reading or run_in_daemon_thread(
+            "read the services file", partial(definitions.read_text, self._path)
+        )
+        try:
+            async with asyncio.timeout(FILE_READ_TIMEOUT):
+                return await asyncio.shield(reading)
+        except TimeoutError:
+            raise ConfigError(
+                f"{self._path}: reading it takes more than {FILE_READ_TIMEOUT:g} s; check its disk"
+            ) from None
+        finally:
+            if reading.done():
+                self._reading = None
