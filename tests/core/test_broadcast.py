@@ -398,6 +398,17 @@ def test_trees_expire_and_their_number_is_bounded(monkeypatch: pytest.MonkeyPatc
     assert Records([other]) in node.take_messages(broadcast.TREE_TTL + 1)["x"]
 
 
+def test_the_cache_shrinks_with_the_free_memory_and_keeps_no_record_for_ever() -> None:
+    node = Node()
+    node.scale_cache(0.0)
+    node.push_records([register("k", bytes(1 << 20), A, number) for number in range(1, 9)], None, 0.0)
+    node.announce_records([register("k", "v", A, 9)], None, 0.0)
+    node.expire_cache(broadcast.RECENT_TTL)
+    assert 1 << 20 < node.memory_bytes < 5 << 20
+    node.expire_cache(broadcast.RECENT_TTL + 1)
+    assert node.memory_bytes == 0
+
+
 def test_memory_is_bounded(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(broadcast, "MAX_RECENT_RECORDS", 3)
     monkeypatch.setattr(broadcast, "MAX_RECENT_BYTES", 10)

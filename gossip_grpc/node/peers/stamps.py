@@ -6,6 +6,7 @@ arrive by anti-entropy have no stamps.
 
 import time
 from collections.abc import Callable, Collection, Iterable
+from itertools import takewhile
 from typing import Protocol
 
 from gossip_grpc.core.model.records import Dot, Origin, Record
@@ -74,6 +75,12 @@ class Stamps:
                 self._store_stamp(stamp._replace(span=span, state=state))
             else:
                 self._store_stamp(stamp)
+
+    def expire(self, seconds: float) -> None:
+        """Drop the stamps of writes that are older than this, whose records are no longer broadcast."""
+        oldest = time.time() - seconds
+        for stamp in list(takewhile(lambda stamp: stamp.at < oldest, self._stamps.values())):
+            del self._stamps[stamp.dot]
 
     def _store_stamp(self, stamp: Stamp) -> None:
         if len(stamp.span) > MAX_TRACE_CHARACTERS:

@@ -63,6 +63,7 @@ class NodeQueries:
         self.relay = QueryRelay(driver, self.responders)
         driver.members.relay = partial(relay_call, self.relay, driver.background.node_id)
         self.unread_bytes = 0
+        self.max_unread_bytes = MAX_UNREAD_BYTES
         self.is_closed = False
         self._quota = FairQuota(MAX_ASKED_QUERIES)
 
@@ -195,7 +196,7 @@ class AskedQuery:
     def _add_answer(self, answer: QueryAnswer) -> None:
         if self._pending.pop(answer.node_id, None) is None:
             return
-        if answer.ByteSize() > min(2 * MAX_PAYLOAD_BYTES, MAX_UNREAD_BYTES - self._node.unread_bytes):
+        if answer.ByteSize() > min(2 * MAX_PAYLOAD_BYTES, self._node.max_unread_bytes - self._node.unread_bytes):
             error = "the answer was dropped, because the asking node holds too much unread data; read answers faster"
             answer = QueryAnswer(node_id=answer.node_id, status=query_pb2.ANSWER_STATUS_FAILED, error=error)
         self._node.unread_bytes += answer.ByteSize()

@@ -110,7 +110,7 @@ class RpcMethod:
             message: Any = self.request.FromString(request) if isinstance(request, bytes) else request
         except DecodeError:
             return False
-        return bool(message.HasField("wait"))
+        return bool(message.wait.ByteSize()) and not getattr(message, "token", 0)  # a renewal never waits
 
 
 type Authorize = Callable[[RpcMethod, Any, Caller], None]

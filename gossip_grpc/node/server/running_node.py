@@ -15,6 +15,7 @@ from typing import Any
 
 from google.protobuf.message import Message
 
+from gossip_grpc.core.broadcast import RECENT_TTL
 from gossip_grpc.core.liveness.sync_state import SyncState
 from gossip_grpc.core.model.changes import Update
 from gossip_grpc.core.model.records import Dot
@@ -36,7 +37,7 @@ from gossip_grpc.node.fleet.heartbeats import ClientHeartbeats
 from gossip_grpc.node.fleet.sync_preference import SyncPreference
 from gossip_grpc.node.memory_budget import MemoryBudget, Use
 from gossip_grpc.node.peers.driver import Driver
-from gossip_grpc.node.queries.asking import NodeQueries
+from gossip_grpc.node.queries import asking
 from gossip_grpc.node.server.access.audit import AuditLog
 from gossip_grpc.node.server.access.certificates import Certificates
 from gossip_grpc.node.server.access.guard import AccessGuard
@@ -125,7 +126,7 @@ class RunningNode:
         self.memory = MemoryAccount(driver, storage, watchers)
         self.budget = budget
         self.engine.writes.capacity.watch_process(lambda: ProcessMemory(*budget.limits.measure_tightest()))
-        self.queries = NodeQueries(driver)
+        self.queries = asking.NodeQueries(driver)
         copy_requests = CopyRequests(driver, storage, sessions, self.queries)
         self.copies = CopyWaits(driver, storage, copy_requests)
         self.unconfirmed = UnconfirmedWrites(driver, storage, copy_requests)
@@ -138,19 +139,28 @@ class RunningNode:
             certificates.access, certificates.clients, AuditLog(config.node_id), config.max_connection_age
         )
         self.clients = ClientTable(self.guard, budget)
-        responses = self.clients.responses
-        self.memory.add_part("responses", lambda: responses.used + 2 * responses.encoded_bytes)
-        self.memory.add_part("calls", lambda: budget.used - budget.held[Use.RESPONSES] - budget.held[Use.WAITS])
-        budget.caches += [log.scale for log in watchers.logs]
-        kept_calls.max_bytes = min(int(KEPT_SHARE * budget.division.calls), MAX_UNREAD_BYTES)
-        budget.on_resize.append(self._on_resize)
         self.saturation = SaturationMonitor(config.node_id, watchers, self.clients)
         self.vitals = Vitals(driver)
         self.vitals.on_loop_lag.append(lambda _: self.clients.sweep())
-        self.vitals.on_loop_lag.append(lambda _: budget.follow_limit(time.monotonic()))
+        self._attach_budget()
         self.vitals.on_loop_lag.append(lambda _: self.saturation.take_sample())
         driver.background.run("measuring lateness and clocks", self.vitals.watch_loop_lag)
         driver.background.run("measuring lateness and clocks", self.vitals.watch_clocks)
+
+    def _attach_budget(self) -> None:
+        budget, responses = self.budget, self.clients.responses
+        self.memory.add_part("responses", lambda: responses.used + 2 * responses.encoded_bytes)
+        self.memory.add_part("calls", lambda: budget.used - budget.held[Use.RESPONSES] - budget.held[Use.WAITS])
+        budget.caches += [self._scale_buffers, *(log.scale for log in self.watchers.logs)]
+        kept_calls.max_bytes = min(int(KEPT_SHARE * budget.division.calls), MAX_UNREAD_BYTES)
+        budget.on_resize.append(self._on_resize)
+        self.vitals.on_loop_lag.append(lambda _: budget.follow_limit(time.monotonic()))
+        self.vitals.on_loop_lag.append(lambda _: self.engine.broadcast.expire_cache(self.driver.now()))
+        self.vitals.on_loop_lag.append(lambda _: self.driver.stamps.expire(RECENT_TTL))
+
+    def _scale_buffers(self, fraction: float) -> None:
+        self.engine.broadcast.scale_cache(fraction)
+        self.queries.max_unread_bytes = int(max(fraction, 1 / 16) * asking.MAX_UNREAD_BYTES)
 
     def _on_resize(self) -> None:
         limit, data, calls = self.budget.division

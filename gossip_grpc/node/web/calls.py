@@ -437,7 +437,7 @@ def _estimate_call(exchange: HttpExchange) -> int:
 
 async def _admit_body(exchange: HttpExchange, call: Call, size: int) -> None:
     form = wire_format_of(exchange)
-    copies = JSON_COPIES if form is not None and form.is_json else REQUEST_COPIES + 1  # its pieces are joined
+    copies = JSON_COPIES if form is not None and form.is_json else REQUEST_COPIES
     if size:
         await call.admit_request(size, copies=copies, unread_bytes=http.UNREAD_BYTES)
 

@@ -33,11 +33,11 @@ from gossip_grpc.node.server.fairness.slow_readers import GRPCIO_CALL_BYTES, Slo
 CALL_BYTES, BATCHED_CALL_BYTES = 16 << 10, 8 << 10
 """Approximate memory of an open call without its request: with a task of its own, and in a batch."""
 
-WAIT_BYTES = 24 << 10
+WAIT_BYTES = 18 << 10
 """The same for a watch, or for another call that waits."""
 
-REQUEST_COPIES = 3
-"""The multiple of its size that a large or lasting request takes: as bytes, as a message, and as Python's values."""
+REQUEST_COPIES = 4
+"""The multiple of its size that a large or lasting request takes: in pieces, whole, as a message, and as values."""
 
 MAX_CLIENTS, MAX_CONNECTIONS = 10_000, 20_000
 """Entries of the table. Further clients share one entry, and older connections are identified again."""

@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from gossip_grpc.node.memory_budget import Division
 
-CONNECTION_BYTES, CONNECTION_SHARE = 40 << 10, 1 / 2
+CONNECTION_BYTES, CONNECTION_SHARE = 32 << 10, 1 / 2
 """The memory of an idle connection, and the share of the budget that all of them may take."""
 
 PENDING_CALL_BYTES, PENDING_SHARE = 16 << 10, 1 / 2
