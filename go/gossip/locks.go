@@ -22,7 +22,8 @@ const (
 
 	defaultLockTTL         = 15 * time.Second
 	lockRetryDelay         = 100 * time.Millisecond
-	minAcquisitionInterval = 250 * time.Millisecond // after an error, or at a node of release 0.12.0, which has no queue
+	minAcquisitionInterval = 250 * time.Millisecond // after an error
+	longLockWait           = 5 * time.Second        // behind one hold of the same client
 	maxLockCallWait        = 10 * time.Second
 	maxWithdrawalWait      = time.Second // for the release after a failed Lock, because the process may be about to exit
 	unlimitedWait          = 100 * 365 * 24 * time.Hour
@@ -57,6 +58,12 @@ func WithLockWait(wait time.Duration) LockOption { return func(o *lockOptions) {
 // caller and the holders applies, so readers can share a lock with 1,000, and a writer has it alone with 1, the default.
 func WithLockLimit(limit int) LockOption { return func(o *lockOptions) { o.limit = &limit } }
 
+// holdKey finds a hold in its Context.
+type holdKey struct {
+	client *Client
+	name   string
+}
+
 // Hold is a held lock, which the client renews until Release.
 type Hold struct {
 	client  *Client
@@ -67,6 +74,8 @@ type Hold struct {
 	release func()
 	mayHold bool // whether a request of Lock may have been granted
 
+	grantedAt time.Time
+
 	mu         sync.Mutex
 	renewedAt  time.Time // the hold is valid for trustedShare of its TTL from then
 	problem    error     // of the last renewal
@@ -75,7 +84,8 @@ type Hold struct {
 }
 
 // Lock acquires a lock. It waits for its turn, and through an outage, until ctx ends. If the lock is still taken
-// after WithLockWait, the error has the reason LOCK_HELD.
+// after WithLockWait, the error has the reason LOCK_HELD. So it has at once if ctx comes from a hold that the call would
+// wait for, because locks are not reentrant.
 //
 // Do the work with the hold's Context, and then call Release. The end of ctx does not release the lock, because the work
 // may still be running.
@@ -94,6 +104,12 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 		}
 		request.Limit = uint32(*limit)
 	}
+	// A context that cannot end is detached from the hold, as by context.WithoutCancel.
+	if own, ok := ctx.Value(holdKey{c, name}).(*Hold); ok && wait > 0 && ctx.Done() != nil && own.Context().Err() == nil &&
+		min(own.granted.Limit, request.Limit) <= 1 {
+		return nil, newError(codes.Aborted, "LOCK_HELD", "the context belongs to a hold of the lock %q, which would wait for itself. "+
+			"Locks are not reentrant, so pass the hold on, or release it first", name)
+	}
 	h, begunAt := &Hold{client: c}, time.Now()
 	if err := h.acquire(ctx, request, begunAt, wait); err != nil {
 		if h.mayHold && wait > 0 {
@@ -103,9 +119,15 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 		}
 		return nil, err
 	}
-	h.ctx, h.cancel = context.WithCancelCause(ctx)
+	h.ctx, h.cancel = context.WithCancelCause(context.WithValue(ctx, holdKey{c, name}, h))
+	h.grantedAt = time.Now()
 	stopRenewals := startRenewals(h)
-	h.release = sync.OnceFunc(func() { stopRenewals(); c.unlock(ctx, request, h.Token()) })
+	c.lockWaiters.newest.Store(name, h)
+	h.release = sync.OnceFunc(func() {
+		stopRenewals()
+		c.lockWaiters.newest.CompareAndDelete(name, h)
+		c.unlock(ctx, request, h.Token())
+	})
 	return h, nil
 }
 
@@ -158,7 +180,9 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 			waiter.endFirstTry()
 			continue
 		}
-		if !isHeld && !hasWarned {
+		if isHeld {
+			h.client.warnOfOwnHold(request.Name, begunAt)
+		} else if !hasWarned {
 			h.client.config.Logger.Warn("gossip: still trying to acquire a lock", "name", request.Name, "error", err)
 			hasWarned = true
 		}
@@ -168,6 +192,15 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 			}
 			return err
 		}
+	}
+}
+
+// warnOfOwnHold logs a long wait behind a hold of the same client, once for each hold.
+func (c *Client) warnOfOwnHold(name string, waitingSince time.Time) {
+	found, _ := c.lockWaiters.newest.Load(name)
+	if own, ok := found.(*Hold); ok && min(time.Since(waitingSince), time.Since(own.grantedAt)) >= longLockWait &&
+		c.lockWaiters.newest.CompareAndDelete(name, own) {
+		c.config.Logger.Warn("gossip: still waiting for a lock that this client holds itself; locks are not reentrant", "name", name)
 	}
 }
 

@@ -2,6 +2,7 @@ package gossip_test
 
 import (
 	"context"
+	"errors"
 	"testing"
 	"time"
 
@@ -38,5 +39,21 @@ func TestAContextEndsTheWorkButOnlyReleaseFreesTheLock(t *testing.T) {
 	}
 	if !gossip.MayHaveTakenEffect(next.Release()) {
 		t.Error("the loss denies the write that was made under the hold")
+	}
+}
+
+func TestNoLockWaitsForItsOwnClientWithoutAMessage(t *testing.T) {
+	t.Parallel()
+	nodes, _ := startCluster(t, 1)
+	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{nodes[0].Address}})
+	hold := must(client.Lock(bounded(t), "job"))
+	if _, err := client.Lock(hold.Context(), "job"); gossip.Reason(err) != "LOCK_HELD" {
+		t.Fatalf("a lock under its own hold gives %v", err)
+	}
+	acquired := make(chan error)
+	go func() { acquired <- must(client.Lock(context.WithoutCancel(hold.Context()), "job")).Release() }()
+	eventually(t, func() bool { return hasLogged("this client holds itself") })
+	if err := errors.Join(hold.Release(), <-acquired); err != nil {
+		t.Fatal(err)
 	}
 }

@@ -21,7 +21,7 @@ import { checkOptions } from "./options.js";
 import { createScope, pause } from "./waiting.js";
 
 const RETRY_DELAY = 100;
-/** The least milliseconds between two calls for a lock: after an error, or at a node of release 0.12.0, which has no queue. */
+/** The least milliseconds between two calls for a lock, which matter after an error. */
 const MIN_ACQUISITION_INTERVAL = 250;
 /** The most milliseconds that one call waits. */
 const MAX_CALL_WAIT = 10_000;
@@ -31,6 +31,12 @@ const LAST_CALL_MARGIN = 800;
 const WITHDRAWAL_MARGIN = 900;
 /** The milliseconds for which a failed acquisition waits for its release, because the process may be about to exit. */
 const MAX_WITHDRAWAL_WAIT = 1_000;
+
+/** The milliseconds behind one hold of the same client after which a wait is logged. */
+const LONG_WAIT = 5_000;
+
+/** For each client, when it was last granted each lock that it holds. A warning removes the entry. */
+const grants = new WeakMap<Connection, Map<string, { at: number }>>();
 
 export interface LockOptions {
   /** The milliseconds for which the lock outlives a crash of this process: 1,000 to 60,000. Default: 15,000. */
@@ -176,9 +182,11 @@ export async function runLocked<T>(
     if (claim.mayHold) await withdraw(connection, claim, wait ? wait + WITHDRAWAL_MARGIN - claim.elapsed() : Infinity);
     throw error;
   });
+  const [own, grant] = [grants.get(connection) ?? new Map(), { at: performance.now() }];
+  grants.set(connection, own.set(name, grant));
   let result: T;
   try {
-    result = await work(hold);
+    result = await (async () => work(hold))().finally(() => own.get(name) === grant && own.delete(name));
   } catch (error) {
     const loss = await hold.release(claim);
     const isLoss = error === loss || (error as Error | undefined)?.cause === loss; // Node.js wraps a signal's reason
@@ -199,6 +207,14 @@ async function withdraw(connection: Connection, claim: Claim, milliseconds: numb
   const attempted = new AbortController();
   void unlock(connection, claim, 0).then(() => attempted.abort());
   await pause(Math.max(Math.min(milliseconds, MAX_WITHDRAWAL_WAIT), 0), attempted.signal);
+}
+
+/** Only a warning, because nothing tells whether the holder awaits this acquisition, or has merely started it. */
+function warnOfOwnHold(connection: Connection, { name, elapsed }: Claim): void {
+  const own = grants.get(connection);
+  if (Math.min(elapsed(), performance.now() - (own?.get(name)?.at ?? Infinity)) < LONG_WAIT) return;
+  own?.delete(name);
+  connection.settings.warn(`still waiting for the lock ${name}, which this client holds itself; locks are not reentrant`);
 }
 
 /** Follows the steps in lock.proto. */
@@ -256,6 +272,7 @@ async function acquire(
       const isHeld = error instanceof GossipError && error.reason === "LOCK_HELD";
       if (!(isHeld || isOutage(connection, error)) || elapsed() >= wait) throw error;
       if (isHeld && waiter.endFirstTry()) continue;
+      if (isHeld) warnOfOwnHold(connection, claim);
       if (!isHeld && !hasWarned) connection.settings.warn(`still trying to acquire the lock ${name}: ${error.message}`);
       hasWarned ||= !isHeld;
       await pause(Math.max(Math.ceil(Math.min(interval - sinceSent(), wait - elapsed())), 0), signal);

@@ -7,6 +7,7 @@ import io.gossip.v1.Hold;
 import io.gossip.v1.InstanceHold;
 import io.grpc.Deadline;
 import java.time.Duration;
+import java.util.concurrent.atomic.AtomicBoolean;
 
 /**
  * A held lock, which the client renews until {@link #close}. It is thread-safe.
@@ -19,6 +20,7 @@ public final class HeldLock implements AutoCloseable {
   static final double TRUSTED_SHARE = 0.99;
   static final double RENEWAL_SHARE = 1.0 / 3;
   static final long MAX_SLEEP_NANOS = MILLISECONDS.toNanos(250); // timers stall while the machine is suspended
+  private static final long LONG_WAIT_NANOS = MILLISECONDS.toNanos(5000);
 
   /** Also asks the wall clock, because the monotonic one does not count a suspend. That can only shorten a hold. */
   record Stopwatch(long nanos, long millis) {
@@ -38,6 +40,9 @@ public final class HeldLock implements AutoCloseable {
   private final Connection connection;
   private final LockClaim claim;
   private final Hold granted;
+  private final Thread owner = Thread.currentThread();
+  private final long grantedAt = System.nanoTime();
+  private final AtomicBoolean hasKeptWaiter = new AtomicBoolean();
   private volatile Stopwatch sinceRenewal;
   private volatile Runnable stopRenewals = () -> {};
   private GossipException problem; // of the last renewal
@@ -116,10 +121,22 @@ public final class HeldLock implements AutoCloseable {
       monitor.notifyAll();
     }
     stopRenewals.run();
+    connection.lockWaiters.newestHolds.remove(name(), this);
     claim.release(token());
     if (cause != null) {
       throw GossipException.aborted("LOCK_LOST", "the lock " + name() + " was lost: " + cause).withEffect(true); // the block has run
     }
+  }
+
+  /** Whether the current thread has acquired this hold, and would wait for it with another acquisition of this limit. */
+  boolean excludesThisThread(int limit) {
+    return owner.equals(Thread.currentThread()) && Math.min(granted.getLimit(), limit) <= 1 && isHeld();
+  }
+
+  /** Returns true once, when an acquisition of the same client has waited long for this hold. */
+  boolean markLongWait(long waitingSinceNanos) {
+    long now = System.nanoTime();
+    return Math.min(now - waitingSinceNanos, now - grantedAt) >= LONG_WAIT_NANOS && isHeld() && !hasKeptWaiter.getAndSet(true);
   }
 
   void whenClosed(Runnable stopRenewals) {

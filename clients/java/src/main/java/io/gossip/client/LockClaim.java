@@ -21,7 +21,7 @@ import java.util.function.Supplier;
 /** The calls that acquire and release one hold of a lock. They name the holder, because a grant's response can be lost. */
 final class LockClaim {
   static final Duration RETRY_DELAY = Duration.ofMillis(100);
-  private static final long MIN_ACQUISITION_INTERVAL_MILLIS = 250; // after an error, or at a node of release 0.12.0, which has no queue
+  private static final long MIN_ACQUISITION_INTERVAL_MILLIS = 250; // after an error
   private static final Duration MAX_CALL_WAIT = Duration.ofSeconds(10);
   // After the end of its wait, a caller waits this much longer for the last call, and then for the withdrawal.
   private static final long LAST_CALL_MARGIN_MILLIS = 800;
@@ -52,6 +52,11 @@ final class LockClaim {
 
   /** Follows the steps in lock.proto. */
   HeldLock acquire() {
+    HeldLock own = connection.lockWaiters.newestHolds.get(request.getName());
+    if (own != null && !giveUpAt.isExpired() && own.excludesThisThread(request.getLimit())) {
+      throw GossipException.aborted("LOCK_HELD", "this thread already holds the lock " + request.getName()
+          + ", and would wait for itself. Locks are not reentrant, so pass the hold on, or close it first");
+    }
     try (var waiter = connection.lockWaiters.join(request.getName())) {
       waiter.awaitTurn(giveUpAt);
       waiter.awaitFirstTry(giveUpAt);
@@ -69,6 +74,7 @@ final class LockClaim {
         var hold = new HeldLock(connection, this, response.getHold(), sinceSent.startLater(waited));
         if (hold.check() > hold.share(HeldLock.RENEWAL_SHARE)) { // a slow grant is repeated, which renews it
           hold.whenClosed(LockRenewals.start(connection, calls, timeout, hold));
+          connection.lockWaiters.newestHolds.put(request.getName(), hold);
           return hold;
         } else if (lastResponseAt.isExpired()) {
           throw new GossipException(Status.DEADLINE_EXCEEDED, "the site grants the lock " + request.getName() + " too slowly for its TTL; raise the TTL");
@@ -80,13 +86,22 @@ final class LockClaim {
           throw error;
         } else if (isHeld && waiter.endFirstTry()) {
           continue;
-        } else if (!isHeld && !hasWarned) {
+        } else if (isHeld) {
+          warnOfOwnHold();
+        } else if (!hasWarned) {
           Connection.LOG.log(WARNING, "still trying to acquire the lock " + request.getName() + ": " + error.getMessage());
           hasWarned = true;
         }
         long pause = Math.max(tryInterval, MIN_ACQUISITION_INTERVAL_MILLIS) - NANOSECONDS.toMillis(sinceSent.elapsedNanos());
         Times.pause(Math.max(Math.min(pause, giveUpAt.timeRemaining(MILLISECONDS) + 1), 0));
       }
+    }
+  }
+
+  private void warnOfOwnHold() {
+    HeldLock own = connection.lockWaiters.newestHolds.get(request.getName());
+    if (own != null && own.markLongWait(begunAt)) {
+      Connection.LOG.log(WARNING, "still waiting for the lock " + request.getName() + ", which this client holds itself; locks are not reentrant");
     }
   }
 

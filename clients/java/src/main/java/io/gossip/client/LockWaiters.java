@@ -11,6 +11,7 @@ import java.util.HashSet;
 import java.util.LinkedHashSet;
 import java.util.Map;
 import java.util.Set;
+import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
 
 /**
@@ -29,6 +30,9 @@ final class LockWaiters {
   private static final int MAX_FIRST_TRIES = 16;
   private static final long MIN_QUEUED_WAIT_MILLIS = 1000; // an acquisition with less time left makes its call at once
   private static final long MAX_LATE_MILLIS = 2000; // a try with less time left, and under a third of its wait, yields to a long queue
+
+  /** The last hold that the client was granted of each lock, until it is closed. */
+  final Map<String, HeldLock> newestHolds = new ConcurrentHashMap<>();
 
   private final Map<String, Set<Waiter>> lines = new HashMap<>();
   private final Set<Waiter> atNode = new HashSet<>();
