@@ -17,6 +17,7 @@ MARKS = ("soak", "browser", "long", "real")
 FIXTURE_MARKS = {
     # Chromium aborts its requests when the host's addresses change, so it must not run beside network namespaces.
     "browser": "browser",
+    "firefox": "browser",
     **dict.fromkeys(("as_first", "grpcurl", "networks_possible", "small_disk"), "real"),
 }
 """The fixtures that need root or other programs, and the mark that each implies."""
