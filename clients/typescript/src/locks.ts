@@ -214,7 +214,9 @@ function warnOfOwnHold(connection: Connection, { name, elapsed }: Claim): void {
   const own = grants.get(connection);
   if (Math.min(elapsed(), performance.now() - (own?.get(name)?.at ?? Infinity)) < LONG_WAIT) return;
   own?.delete(name);
-  connection.settings.warn(`still waiting for the lock ${name}, which this client holds itself; locks are not reentrant`);
+  connection.settings.warn(
+    `still waiting for the lock ${name}, which this client holds itself; locks are not reentrant`,
+  );
 }
 
 /** Follows the steps in lock.proto. */
