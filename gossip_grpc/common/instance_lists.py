@@ -20,9 +20,18 @@ UNCONFIRMED = "not registered again since its node restarted"
 DEFAULT_WEIGHT, MAX_WEIGHT = 100, 100_000
 """A weight is a percentage of the usual one, so that a canary needs no change to the other instances."""
 
+SERVICE_NAME_RULE = "1 to 255 letters, digits and _.:- that start with none of .:-"
+
+_SERVICE_NAME = re.compile(r"[A-Za-z0-9_][A-Za-z0-9_.:-]{0,254}")
+
+
+def is_service_name(name: str) -> bool:
+    """Whether an instance can be registered under a name. Names that differ only in case mean the same service."""
+    return _SERVICE_NAME.fullmatch(name) is not None
+
 
 def is_plain_tag(tag: str) -> bool:
-    """Whether a tag is one short word, without separators or quotes. Release 0.12.0 knows no other tags."""
+    """Whether a tag is one short word, without separators or quotes."""
     return re.fullmatch(r"(?!-)[A-Za-z0-9._:/@+=-]{1,128}", tag) is not None
 
 

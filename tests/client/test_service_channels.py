@@ -67,6 +67,14 @@ def call_until(channel, count, seen=None):
     return seen
 
 
+def test_an_instance_without_a_port_gets_no_calls_even_if_it_is_the_nearest(shop):
+    port = shop.add()
+    with Client(shop.node.client_address, zone="near", timeout=DEADLINE) as near:
+        near.renew("shop", 0, ttl=3600)
+        with near.channel("SHOP") as channel:
+            assert list(call_until(channel, 1)) == [port]
+
+
 def make_certificate():
     key, name = ec.generate_private_key(ec.SECP256R1()), x509.Name.from_rfc4514_string("CN=shop")
     now, day = datetime.datetime.now(datetime.UTC), datetime.timedelta(1)

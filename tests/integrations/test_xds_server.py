@@ -71,6 +71,20 @@ async def test_each_weight_is_a_locality_and_a_host_name_is_its_address(node: No
     assert found == [("10.0.0.1", 20), ("127.0.0.1", 20), ("127.0.0.1", 20)]
 
 
+async def test_all_spellings_of_a_name_share_the_endpoints_that_have_a_port(
+    node: Node, caplog: pytest.LogCaptureFixture
+) -> None:
+    for name, port in ("Order_Service.v2", 80), ("order_service.V2", 81), ("order_service.v2", 0):
+        await node.renew(name, port)
+    async with open_stream(node.client_address) as call:
+        await call.write(DiscoveryRequest(type_url=LISTENER_TYPE, resource_names=["ORDER_SERVICE.v2", "web:80"]))
+        listener, _ = await read_resources(call)
+        [route] = listener.api_listener.api_listener.unpack().route_config.virtual_hosts[0].routes
+        await call.write(DiscoveryRequest(type_url=ENDPOINTS_TYPE, resource_names=[route.route.cluster]))
+        assert (listener.name, await read_ports(call)) == ("ORDER_SERVICE.v2", {80, 81})
+    assert "'web:80', which is probably not a service name" in caplog.text
+
+
 async def test_a_rejected_update_is_logged_and_not_sent_again(node: Node, caplog: pytest.LogCaptureFixture) -> None:
     subscription: dict[str, Any] = {"type_url": ENDPOINTS_TYPE, "resource_names": ["web"]}
     async with open_stream(node.client_address) as call:
@@ -91,11 +105,11 @@ async def test_a_listener_response_has_all_subscriptions_and_a_resubscription_is
     node: Node, caplog: pytest.LogCaptureFixture
 ) -> None:
     async with open_stream(node.client_address) as call:
-        for names in (["web"], ["web", "api", "web:80"], [], ["web"]):
+        for names in (["web"], ["web", "api", "web/80"], [], ["web"]):
             await call.write(DiscoveryRequest(type_url=LISTENER_TYPE, resource_names=names))
             if names:
                 assert [listener.name for listener in await read_resources(call)] == names[:2]
-    assert "'web:80', which is not a service name" in caplog.text
+    assert "'web/80', which is not a service name" in caplog.text
 
 
 @pytest.mark.parametrize(("version", "served"), [("7", ["api"]), ("", ["api", "web"])])

@@ -1,10 +1,12 @@
 """Derives from the schema a valid request for each method, and for each kind of change that the method can make."""
 
+from copy import deepcopy
 from dataclasses import dataclass
 from functools import partial
 
 from google.protobuf import json_format, message_factory
 
+from gossip_grpc.client import Check
 from gossip_grpc.core.model.records import Kind, Origin, Record
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from tests.compatibility.differential import fields
@@ -33,6 +35,8 @@ SAMPLES = {
     "value": {"text": "new"},
     "window": f"{WINDOW_SECONDS}s",
     "ClusterServiceSetTagsRequest.tags": {"role": "new"},
+    "DiscoveryServiceDeregisterMachineCheckRequest.id": "machine",
+    "DiscoveryServiceRegisterMachineCheckRequest.check": {"id": "machine", "heartbeat": "3600s"},
     "DiscoveryServiceStartMaintenanceRequest.reason": "why",
     "KeyValueServiceTouchRequest.ttl": "7200s",
     "LockServiceLockRequest.holder": "holder",
@@ -80,13 +84,15 @@ class Case:
     def build_request(self, number=0):
         """Return a request for the names that end with a number."""
         descriptor = self.method.input_type
-        content = _fill_samples(descriptor)
+        content = deepcopy(_fill_samples(descriptor))
         for field in filter(_has_names, descriptor.fields):
             owners = [OWN, SHARED if field.name == self.place else OWN, OWN]
             names = [f"{owner}-{field.name}-{index}-{number}" for index, owner in enumerate(owners)]
             if field.name == self.place or not self.is_alone:
                 items = [_fill_name(field, name) for name in names]
                 content[field.name] = items if field.is_repeated else items[1]
+        if self.name.endswith("MachineCheck"):
+            content.get("check", content)["id"] += f"-{number}"
         request = message_factory.GetMessageClass(descriptor)()
         if self.option == LARGE:
             request.MergeFromString(LARGE_FIELD)
@@ -99,6 +105,8 @@ def _has_names(field):
     if field.full_name == "gossip.v1.KeyValueServiceGetManyRequest.keys":  # those of a report only continue its prefix
         return True
     if field.full_name == "gossip.v1.InstanceHold.name":  # a registration only depends on that lock
+        return False
+    if field.full_name in ("gossip.v1.Check.name", "gossip.v1.CheckHeader.name"):
         return False
     return field.name in NAME_FIELDS or (fields.has_own_fields(field) and any(map(_has_names, _list_parts(field))))
 
@@ -147,6 +155,8 @@ CASES = [case for name in METHODS for case in _list_cases(name)]
 
 async def create_data(node, request):
     """Give a request something to remove or to overwrite. The keys of its conditions stay absent."""
+    if request.DESCRIPTOR.name == "DiscoveryServiceDeregisterMachineCheckRequest":
+        await node.register_machine_check(Check(id=request.id, heartbeat=3600))
     for name in list_names(request):
         if "-conditions-" not in name:
             ttl = 3600 if request.DESCRIPTOR.name == "KeyValueServiceTouchRequest" else None
@@ -157,7 +167,9 @@ async def create_data(node, request):
             past_member = Origin(f"past-{name}", 1)  # only the share of such a member is compacted
             share = Record(Kind.COUNTER_SHARE, (name, past_member), past_member, 1, 1, (1, 0))
             node.driver.step(partial(node.engine.store.merge, [share]))
-            if request.DESCRIPTOR.name == "DiscoveryServiceHeartbeatRequest":
+            if request.DESCRIPTOR.name == "DiscoveryServiceHeartbeatRequest" or getattr(
+                request, "ends_with_instance", 0
+            ):
                 await node.register_permanently(name, request.port, address=request.address, heartbeat=3600)
             elif hasattr(request, "port"):
                 await node.renew(name, request.port, address=request.address, ttl=3600)

@@ -31,6 +31,12 @@ DATA = {
 
 ADMIN_READS = "ClusterService.ListClients", "ClusterService.Backup", "ClusterService.Diagnose"
 
+MACHINE_WRITES = "DiscoveryService.RegisterMachineCheck", "DiscoveryService.DeregisterMachineCheck"
+"""These affect every service of a node, so a permission for some names is not enough."""
+
+MACHINE_READS = ("DiscoveryService.ListMachineChecks",)
+"""These explain the health of any service, so a permission for any name is enough."""
+
 REJECTIONS = "PERMISSION_DENIED", "UNAUTHENTICATED"
 
 
@@ -92,12 +98,15 @@ async def test_a_call_needs_its_own_permission_and_changes_nothing_without_it(tr
     async with AsyncExitStack() as stack:
         for case, request in requests.items():  # noqa: B007
             need, before = find_need(case), read_state(node)
-            for token in [*unknown, *(name_token(need, kind) for kind in list_tokens(*need)[1])]:
+            kinds = {*list_tokens(*need)[1], *["least"] * (case.name in MACHINE_WRITES)}
+            kinds -= {"without-name"} if case.name in MACHINE_READS else set()
+            for token in [*unknown, *(name_token(need, kind) for kind in sorted(kinds))]:
                 expected = "UNAUTHENTICATED" if token in unknown else "PERMISSION_DENIED"
                 assert (await call(token), read_state(node)) == (expected, before), f"{case} with {token!r}"
         for case in sorted(cases, key=lambda case: case.name.endswith(".Leave")):  # the node stops then
             request, need = requests[case], find_need(case)
-            for kind in ["least"] if need[0] is Role.ADMIN else ["least", "role", "admin"]:
+            kinds = ["role", "admin"] if case.name in MACHINE_WRITES else ["least", "role", "admin"]
+            for kind in ["least"] if need[0] is Role.ADMIN else kinds:
                 assert await call(name_token(need, kind)) not in REJECTIONS, f"{case} with the {kind} token"
 
 
@@ -144,7 +153,7 @@ async def test_the_cases_have_every_method_of_the_client_port():
 
 
 def test_the_cases_have_every_name_that_a_write_can_change():
-    assert [str(case) for case in CASES if find_need(case)[1] and not case.place] == []
+    assert [str(case) for case in CASES if find_need(case)[1] and not case.place] == [*MACHINE_WRITES, *MACHINE_READS]
     writes = [METHODS[case.name].input_type for case in CASES if case.is_write and find_need(case)[1]]
     lists = {one.name for write in writes for one in write.fields if one.is_repeated and one.type == one.TYPE_STRING}
     assert lists - set(NAME_FIELDS) == {"node_ids", "more_names"}, "if a new field has keys, add it to NAME_FIELDS"

@@ -30,13 +30,14 @@ from gossip_grpc.client.streaming.balancing.blocking_waits import BlockingWaits
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import BlockingSubchannel, Subchannel, has_host_name
 from gossip_grpc.client.transport.connections import ClosedError
+from gossip_grpc.common.instance_lists import SERVICE_NAME_RULE, is_service_name
 from gossip_grpc.errors import DeadlineError, InvalidArgumentError, UnavailableError
 from gossip_grpc.process.runtime.fork_safety import use_threads
 from gossip_grpc.process.runtime.process import ProcessLocal
 from gossip_grpc.process.security import tls
 
 VALIDATION_TIMEOUT = 1.0
-"""Seconds that a new blocking channel waits for a node to accept or reject the service's name."""
+"""Seconds that a new blocking channel waits for a node to accept or reject its watch."""
 
 CONNECT_WAIT_TIMEOUT = 1.0
 """Seconds for which entering an asyncio channel waits for a connection to an instance."""
@@ -107,6 +108,8 @@ class _BaseChannel:
     ) -> None:
         if not checked.check_text("service", service):
             raise checked.invalid_argument("service", "is empty; give the name of the service to call")
+        if not is_service_name(service):  # a node would report that it has no instances
+            raise checked.invalid_argument("service", f"is {service[:80]!r}; expected {SERVICE_NAME_RULE}")
         self._service = service
         self._credentials = credentials
         self._timeout = timeout

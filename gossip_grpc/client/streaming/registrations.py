@@ -14,7 +14,7 @@ from uuid import uuid4
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import Stream
 from gossip_grpc.client.operations.discovery import hold_instance
-from gossip_grpc.client.results import Instance, InstanceHealth, Session
+from gossip_grpc.client.results import Instance, Session
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (
     NOT_STARTED,
@@ -22,7 +22,6 @@ from gossip_grpc.client.streaming.background_stream import (
     BackgroundStream,
     BaseBackgroundStream,
 )
-from gossip_grpc.errors import GossipError, Reason
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.process.runtime.process import current_process
 
@@ -66,11 +65,6 @@ class _BaseRegistration(BaseBackgroundStream[_HoldEvent]):
         self._next_node_id = node_id
 
     def _apply_event(self, event: _HoldEvent) -> bool:
-        if self._request.HasField("hold") and event[0].health is InstanceHealth.DRAINING and not self._request.draining:
-            raise GossipError(
-                f"the node {event[0].node_id} runs a release that cannot bind an instance to a hold; upgrade it",
-                reason=Reason.INCOMPATIBLE_PROTOCOL,
-            )
         self.instance, session, self.standby = event
         self._next_node_id = ""
         self._add_to_session(session)

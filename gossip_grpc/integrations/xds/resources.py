@@ -1,6 +1,7 @@
 """Encodes a service as the three xDS resources that a gRPC client requests: listener, cluster and endpoints.
 
-All three carry the name of the service. The listener has its route inline, so clients need no route discovery (RDS).
+The listener has the name that the client has dialled. It leads to the cluster of that name in lower case, so all
+spellings share their endpoints. Its route is inline, so clients need no route discovery (RDS).
 """
 
 from collections.abc import Collection
@@ -25,7 +26,7 @@ CLUSTER_TYPE = "type.googleapis.com/envoy.config.cluster.v3.Cluster"
 ENDPOINTS_TYPE = "type.googleapis.com/envoy.config.endpoint.v3.ClusterLoadAssignment"
 
 RESOURCE_CACHE_SIZE = 4_096
-"""Encoded listeners, and encoded clusters, that are cached. Each is under 1 kB."""
+"""Encoded listeners, and encoded clusters, that are cached. Each is under 2 kB."""
 
 UNLIMITED_REQUESTS = 2**31 - 1
 """Replaces the default circuit breaker of xDS, which fails a client's calls beyond 1,024 concurrent ones."""
@@ -35,8 +36,8 @@ _LOWER_PRIORITY = bytes(endpoint.LocalityLbEndpoints(priority=1))
 
 @lru_cache(RESOURCE_CACHE_SIZE)
 def encode_listener(service: str) -> bytes:
-    """Encode a listener that routes every call to the cluster of the same name."""
-    all_calls = route.Route(match=route.RouteMatch(prefix=""), route=route.RouteAction(cluster=service))
+    """Encode a listener that routes every call to the cluster of its service."""
+    all_calls = route.Route(match=route.RouteMatch(prefix=""), route=route.RouteAction(cluster=service.lower()))
     manager = http.HttpConnectionManager(
         route_config=route.RouteConfiguration(
             name=service, virtual_hosts=[route.VirtualHost(name=service, domains=["*"], routes=[all_calls])]

@@ -19,6 +19,7 @@ from envoy_data_plane.envoy.service.discovery.v3 import DiscoveryRequest, Discov
 from envoy_data_plane.google import protobuf
 
 from gossip_grpc import AsyncClient, ConfigError
+from gossip_grpc.common.instance_lists import is_service_name
 from gossip_grpc.common.platforms.sockets import shut_down_accepted_connections
 from gossip_grpc.integrations.xds import resources
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
@@ -48,7 +49,7 @@ _SERVER_OPTIONS = (
     ("grpc.http2.min_ping_interval_without_data_ms", 10_000),  # the default equals the clients' ping interval
 )
 
-_SERVICE_NAME = re.compile(r"[a-z0-9-]{1,63}")
+_NAME_WITH_PORT = re.compile(r".*:[0-9]+")
 
 _log = logging.getLogger(__package__)
 
@@ -93,14 +94,15 @@ class AdsStream:
         previous = self.subscriptions[request.type_url]
         current = self.subscriptions[request.type_url] = {}
         for name in request.resource_names:
-            if _SERVICE_NAME.fullmatch(name):
+            if is_valid := is_service_name(name):
                 current[name] = previous.get(name)
-            elif not self._has_logged_invalid_name:
+            if (not is_valid or _NAME_WITH_PORT.fullmatch(name)) and not self._has_logged_invalid_name:
                 self._has_logged_invalid_name = True
                 _log.warning(
-                    "client %s requested %r, which is not a service name. Dial xds:///NAME, without a port",
+                    "client %s requested %r, which is %s a service name. Dial xds:///NAME, without a port",
                     self.client_name,
                     name[:200],
+                    "probably not" if is_valid else "not",
                 )
         if request.type_url == resources.ENDPOINTS_TYPE and request.version_info and not request.response_nonce:
             self.cached_services = set(current)

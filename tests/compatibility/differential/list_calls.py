@@ -152,6 +152,20 @@ def register_with_tags(trial):
     return len(trial.client.resolve(trial.name, tags=["new"]))
 
 
+def register_with_checks(trial):
+    checks = [{"heartbeat": "600s", "initial_status": f"CHECK_STATUS_{one}"} for one in ("PASSING", "CRITICAL")]
+    registration = {"service": trial.name, "port": 80, "checks": trial.pick(checks)}
+    trial.call("DiscoveryService.Register", registration=registration, is_permanent=True)
+    return len(trial.client.resolve(trial.name))
+
+
+def register_with_headers(trial):
+    """A check may have only one header Host."""
+    headers = trial.pick([{"name": "Host", "value": host} for host in ("first.example", "second.example")])
+    registration = {"service": trial.name, "port": 1, "check": {"target": "http://", "headers": headers}}
+    return trial.call("DiscoveryService.Register", registration=registration, is_permanent=True).instance.port
+
+
 def register_by_route(trial, **route):
     trial.register(route=route)
     return [instance.address for instance in trial.client.resolve(trial.name)]
@@ -263,6 +277,8 @@ SCENARIOS = {
     "DiscoveryServiceWatchRequest.tags": lambda trial: find_by_tags(trial, "Watch"),
     "Registration.tags": register_with_tags,
     "Registration.metadata": register_with_metadata,
+    "Registration.checks": register_with_checks,
+    "Check.headers": register_with_headers,
     "Route.sources": lambda trial: register_by_route(trial, sources=trial.pick([FOREIGN_IPS[0], "127.0.0.1"])),
     "Route.targets": register_by_targets,
     "EventServiceSubscribeRequest.topics": subscribe_to_topics,

@@ -269,6 +269,32 @@ def use_new_batches(node):
         )
 
 
+def use_several_checks(node, session):
+    call, instance = node.call, {"service": "Several_Checks", "address": "127.0.0.1", "port": 0}
+    probe = {"target": f"http://{node.node.http_address}/readyz", "id": "probe", "name": "Probe", "notes": "why"}
+    probe |= {"method": "POST", "headers": [{"name": "Accept", "value": "*/*"}], "body": "{}", "interval": "3600s"}
+    probe |= {"follows_redirects": True, "has_warnings": True, "verifies_certificate": True, "resolves_host": True}
+    probe |= {"tls_server_name": "example.com", "failures_before_warning": 1}
+    beats = [
+        {"id": status, "heartbeat": "3600s", "initial_status": f"CHECK_STATUS_{status}"}
+        for status in ("PASSING", "WARNING", "CRITICAL")
+    ]
+    for name, checks in ("probed", [probe]), ("beating", beats):
+        registration = instance | {"service": f"{name}.checks", "id": name, "checks": checks, "warning_weight": 1}
+        call("DiscoveryService.Register", name, None, lambda _: "present", registration=registration, is_permanent=True)
+    beating = instance | {"service": "beating.checks", "id": "beating"}
+    call("DiscoveryService.Heartbeat", "warning", **beating, check_id="CRITICAL", problem="slow", is_warning=True)
+    call("DiscoveryService.List", "with checks", service="BEATING.checks", include_registrations=True)
+    call("DiscoveryService.Register", "external", registration=instance, is_permanent=True, external_node="hosted")
+    for one in instance, beating, instance | {"service": "probed.checks", "id": "probed"}:
+        call("DiscoveryService.DeregisterScoped", one["service"], **one, scope="DEREGISTER_SCOPE_ALL")
+    for check in beats:
+        call("DiscoveryService.RegisterMachineCheck", check["id"], check=check)
+    read_two_pages(node, "DiscoveryService.ListMachineChecks", session=session)
+    for check in beats:
+        call("DiscoveryService.DeregisterMachineCheck", check["id"], id=check["id"])
+
+
 def use_new_fields(node):
     """The last release leaves these calls out, so nothing else may read their writes."""
     put = {"key": "new/expiry", "value": text(""), "ttl": DAY, "expire_time": format_time(12)}
@@ -323,6 +349,7 @@ def use_new_fields(node):
     node.call("DiscoveryService.List", "by its ID", local_id="one")
     node.call("DiscoveryService.StartMaintenance", "with an end", **instance, reason="why", ends_with_instance=True)
     node.call("DiscoveryService.Deregister", "permanent", **instance)
+    use_several_checks(node, session)
 
 
 def use_options(node):

@@ -95,7 +95,11 @@ class Balancer[S: Subchannel]:
             return
         withdrawn = set(map(str, withdrawn_instances(instances))) | self._under_hold.difference(map(str, instances))
         vanished = self._vanished.union(map(str, vanished_instances(instances)))
-        if not instances and instances.sync is not None and instances.sync.status is not SyncStatus.IN_SYNC:
+        if (
+            not _nearest_zone(instances)
+            and instances.sync is not None
+            and instances.sync.status is not SyncStatus.IN_SYNC
+        ):
             # A node that is out of sync may have lost sight of instances that this process still reaches.
             instances = InstanceList(one for one in self._instances if str(one) not in withdrawn)
         now = time.monotonic()
@@ -245,4 +249,6 @@ class Balancer[S: Subchannel]:
 
 
 def _nearest_zone(instances: list[Instance]) -> list[Instance]:
-    return [instance for instance in instances if instance.zone == instances[0].zone]
+    """Return the instances that get calls. One without a port cannot, so it does not decide the zone either."""
+    with_port = [instance for instance in instances if instance.port]
+    return [instance for instance in with_port if instance.zone == with_port[0].zone]
