@@ -28,7 +28,7 @@ def _target_options(command: Callable[..., None]) -> Callable[..., None]:
         copies_option,
         click.option("--node-id", default="", metavar="NAME", help="All instances on this node's machine."),
         click.option("--host", default="", metavar="HOST", help="Where the instance listens.  [default: this machine]"),
-        click.argument("port", type=click.IntRange(1, 65_535), required=False),
+        click.argument("port", type=click.IntRange(0, 65_535), required=False),
         click.argument("name", required=False),
     ):
         command = decorate(command)

@@ -65,6 +65,8 @@ async def test_instances_are_listed_resolved_and_removed(node: Node) -> None:
         "web      10.0.0.7:80  healthy  v2    a     -     -",
     ]
     (found,) = json.loads((await command(node, "list", "web", "--output", "json")).output)
+    assert [one["id"] for one in found["registrations"]] == ["web-10.0.0.7-80"]
+    found["registrations"] = []  # only a listing has them
     assert found == {
         "service": "web",
         "address": "10.0.0.7",
@@ -80,6 +82,9 @@ async def test_instances_are_listed_resolved_and_removed(node: Node) -> None:
         "ip": "",
         "is_permanent": False,
         "is_foreign": False,
+        "has_warning": False,
+        "is_external": False,
+        "registrations": [],
         "node_id": "a",
         "zone": "",
     }
@@ -257,4 +262,4 @@ async def test_the_overview_has_one_row_for_each_service_with_the_unhealthy_ones
     assert rows[2][2].startswith("1 of 2 healthy, 1 draining")
     last = json.loads((await command(node, "overview", "--output", "json")).stdout)[-1]
     counts = {"instances": 2, "healthy": 1, "unhealthy": 0, "draining": 1, "unreachable": 0, "maintenance": 0}
-    assert last == {"service": "api", **counts, "cause": ""}
+    assert last == {"service": "api", **counts, "warning": 0, "cause": ""}

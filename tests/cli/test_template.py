@@ -70,6 +70,16 @@ async def rendered(node: Node, template: str, out: Path, *flags: str) -> tuple[i
 
 
 @pytest.mark.real
+async def test_names_ignore_case_and_an_instance_without_a_port_must_be_asked_for(node: Node, tmp_path: Path) -> None:
+    for name, port in ("Web", 80), ("web", 81), ("web", 0), ("job", 0):
+        await node.renew(name, port, address="10.0.0.1")
+    calls = "service('WEB')", "services()", "service('Web', portless=true)", "services(portless=true)"
+    template = "|".join(f"{{{{ {call} | join(' ') }}}}" for call in calls)
+    assert (await rendered(node, template, tmp_path / "out"))[0] == 0
+    assert content(tmp_path / "out") == "10.0.0.1:80 10.0.0.1:81|web|10.0.0.1 10.0.0.1:80 10.0.0.1:81|job web"
+
+
+@pytest.mark.real
 async def test_the_file_follows_the_cluster_and_is_kept_while_the_node_is_down(node: Node, tmp_path: Path) -> None:
     out = tmp_path / "web.conf"
     await node.renew("web", 81, address="10.0.0.1")

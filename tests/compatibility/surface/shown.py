@@ -78,6 +78,9 @@ service maintenance start: other 80 --host 10.0.0.7 --reason why
 service maintenance start: other 81 --host 10.0.0.7 --reason why
 service maintenance list:
 service maintenance end: other 81 --host 10.0.0.7
+service check register: disk --heartbeat 1h
+service check list:
+service check deregister: disk
 service list:
 service overview:
 service resolve: web
