@@ -255,14 +255,14 @@ func TestBadInputAndAClosedClientAreErrors(t *testing.T) {
 		}
 	}
 	_, client := startCluster(t, 1)
-	if err := client.Register(bounded(t), &gossip.Registration{Service: "shop"}); gossip.Reason(err) != "INVALID_ARGUMENT" {
-		t.Error("a registration without a port:", err)
+	if err := client.Register(bounded(t), &gossip.Registration{Service: "shop", Port: 1 << 16}); gossip.Reason(err) != "INVALID_ARGUMENT" {
+		t.Error("a registration with an invalid port:", err)
 	}
 	var err error
-	for _, err = range client.WatchService(bounded(t), "No Name") {
+	for _, err = range client.WatchService(bounded(t), "shop", "") {
 	}
 	if gossip.Reason(err) != "INVALID_ARGUMENT" {
-		t.Error("a watch of an invalid name:", err)
+		t.Error("a watch of an empty tag:", err)
 	}
 	for _, err = range client.WatchPrefix(bounded(t), "") {
 		client.Close()

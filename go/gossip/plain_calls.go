@@ -110,24 +110,6 @@ func (c *Client) Resolve(ctx context.Context, service string, tags ...string) ([
 	return response.GetInstances(), err
 }
 
-// RegisterPermanently registers an instance until it is deregistered, or changes that registration. It outlives this process,
-// so give it a Check, which may be a Heartbeat.
-func (c *Client) RegisterPermanently(ctx context.Context, registration *Registration) (*gossipv1.Instance, error) {
-	// A node that does not know IsPermanent rejects the TTL of 0.
-	request := &gossipv1.DiscoveryServiceRegisterRequest{Registration: registration, IsPermanent: true, Ttl: durationpb.New(0)}
-	response, err := c.Discovery.Register(ctx, request)
-	return response.GetInstance(), err
-}
-
-// Heartbeat reports the health of an instance whose check is a Heartbeat, and returns whether it is still registered. An empty
-// problem means that it is healthy.
-func (c *Client) Heartbeat(ctx context.Context, registration *Registration, problem string) (found bool, err error) {
-	response, err := c.Discovery.Heartbeat(ctx, &gossipv1.DiscoveryServiceHeartbeatRequest{
-		Service: registration.GetService(), Address: registration.GetAddress(), Port: registration.GetPort(), Problem: problem,
-	})
-	return response.GetFound(), err
-}
-
 // WaitForCopies waits until that many other nodes hold the writes of the context's receipt; see WithReceipt. After the
 // reason SESSION_LOST, make those writes again with a new receipt.
 //

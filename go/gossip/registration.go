@@ -7,12 +7,11 @@ import (
 	"errors"
 	"fmt"
 	"io"
-	"iter"
+	"strings"
 	"sync"
 	"sync/atomic"
 	"time"
 
-	"google.golang.org/grpc/codes"
 	"google.golang.org/protobuf/proto"
 
 	gossipv1 "github.com/gossip-grpc/gossip-grpc/gen/go/gossip/v1"
@@ -23,7 +22,7 @@ const (
 	rejectedBackoff     = 10 * time.Second // enough for a node to reload its access file
 )
 
-// Registration describes an instance of a service. Service and Port are required, and Address is behind a proxy.
+// Registration describes an instance of a service. Service is required, and Address is behind a proxy.
 // With Hold, from Hold.InstanceHold, the instance is listed only while that hold of a lock lasts.
 type Registration = gossipv1.Registration
 
@@ -97,7 +96,8 @@ func (c *Client) Register(ctx context.Context, registration *Registration) error
 
 // Drain hides an instance that this client has registered from lookups, and then waits for clients to notice, for which 5
 // seconds are usual. Call it before a graceful shutdown, while the context of Register is still open. Service, Address and
-// Port identify the instance. In an outage, the instance drains once a node is back.
+// Port identify the instance, and an Id spares the registrations with other IDs. In an outage, the instance drains once a
+// node is back.
 func (c *Client) Drain(ctx context.Context, registration *Registration, wait time.Duration) error {
 	if !c.drainHolders(ctx, registration) {
 		return fmt.Errorf("gossip: this client has no open registration of %q with that address and port", registration.GetService())
@@ -110,7 +110,7 @@ func (c *Client) Drain(ctx context.Context, registration *Registration, wait tim
 func (c *Client) drainHolders(ctx context.Context, registration *Registration) (isFound bool) {
 	for key := range c.holders.Range {
 		h := key.(*holder)
-		if held := h.request.Registration; held.Service == registration.GetService() && held.Address == registration.GetAddress() && held.Port == registration.GetPort() {
+		if isSameInstance(h.request.Registration, registration) {
 			isFound = true
 			h.startDrain()
 			pending, cancel := bind(ctx, h.drained)
@@ -119,6 +119,12 @@ func (c *Client) drainHolders(ctx context.Context, registration *Registration) (
 		}
 	}
 	return isFound
+}
+
+// isSameInstance reports whether two registrations describe one instance. Different IDs are different roles on its port.
+func isSameInstance(a, b *Registration) bool {
+	return strings.EqualFold(a.GetService(), b.GetService()) && a.GetAddress() == b.GetAddress() && a.GetPort() == b.GetPort() &&
+		(a.GetId() == b.GetId() || a.GetId() == "" || b.GetId() == "")
 }
 
 // holder has the Hold calls of one registration.
@@ -137,25 +143,6 @@ func (h *holder) buildRequest() *gossipv1.DiscoveryServiceHoldRequest {
 	request := proto.CloneOf(h.request)
 	request.Registration.Draining = request.Registration.Draining || h.draining.Err() != nil
 	return request
-}
-
-// holdAt opens a Hold call. A node of release 0.12.0 would ignore a lock's hold, so it is made to list nothing.
-func holdAt(ctx context.Context, l *link, request *gossipv1.DiscoveryServiceHoldRequest) iter.Seq2[*gossipv1.DiscoveryServiceHoldResponse, error] {
-	if request.Registration.Hold != nil && !request.Registration.Draining {
-		request = proto.CloneOf(request)
-		request.Registration.Draining, request.Registration.ServesUnderHold = true, true
-	}
-	return func(yield func(*gossipv1.DiscoveryServiceHoldResponse, error) bool) {
-		for response, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
-			found := response.GetInstance()
-			if request.Registration.ServesUnderHold && found.GetHealth() == gossipv1.InstanceHealth_INSTANCE_HEALTH_DRAINING && found.Hold == nil {
-				err = newError(codes.FailedPrecondition, "INCOMPATIBLE_PROTOCOL", "the node %s runs a release that cannot bind an instance to a hold; upgrade it", found.NodeId)
-			}
-			if !yield(response, err) || err != nil {
-				return
-			}
-		}
-	}
 }
 
 // hold holds the registration at one node, and returns nil if it was deregistered.
@@ -177,7 +164,7 @@ func (h *holder) hold(ctx context.Context, l *link, request *gossipv1.DiscoveryS
 	results := make(chan error)
 	go func() {
 		defer func() { cancel(); h.open.Delete(ctx); l.holds.Add(-1) }()
-		for response, err := range holdAt(ctx, l, request) {
+		for response, err := range responses(gossipv1.NewDiscoveryServiceClient(l.conn).Hold(ctx, request)) {
 			select {
 			case results <- err:
 				h.guard.onResponse(response.GetSync())

@@ -84,6 +84,14 @@ def test_a_shaded_jar_runs_with_protobuf_4_or_names_the_remedy(tmp_path):
     assert "ServicesResourceTransformer" in failed.stderr
 
 
+def test_the_java_library_passes_the_tests_that_need_a_node():
+    library = ROOT / "clients/java"
+    build_java_library()
+    run_build(library, *MAVEN, "surefire:test", "-Dtest=CatalogTest")
+    report = (library / "target/surefire-reports/io.gossip.client.CatalogTest.txt").read_text()
+    assert "Failures: 0, Errors: 0, Skipped: 0" in report
+
+
 def test_the_java_unit_test_of_the_guide_passes(tmp_path):
     build_java_library()
     copy_project("junit", "java", tmp_path)

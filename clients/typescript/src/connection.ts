@@ -25,7 +25,7 @@ export class Connection {
   /** Notified when the link or its health changes. */
   readonly changes = new Changes();
   /** The open registrations: the function that drains each, and its instance. */
-  readonly registrations = new Map<() => Promise<void>, string>();
+  readonly registrations = new Map<() => Promise<void>, { place: string; id: string | undefined }>();
   readonly #reloading = setInterval(() => this.#checkCredentials(), RELOAD_INTERVAL);
   #streams = 0;
   readonly #closing = new AbortController();

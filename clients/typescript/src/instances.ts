@@ -129,5 +129,5 @@ export async function* watchService(
 }
 
 function keyOf({ service, address, port }: Instance): string {
-  return `${service} ${address} ${port}`;
+  return `${service.toLowerCase()} ${address} ${port}`;
 }

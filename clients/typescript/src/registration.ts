@@ -2,10 +2,10 @@
 import { randomUUID } from "node:crypto";
 import type { MessageInitShape } from "@bufbuild/protobuf";
 import { status } from "@grpc/grpc-js";
-import { follow } from "./calls.js";
+import { type CallOptions, follow } from "./calls.js";
 import type { Connection } from "./connection.js";
 import { GossipError } from "./errors.js";
-import { DiscoveryService, InstanceHealth, type RegistrationSchema } from "./gen/gossip/v1/discovery_pb.js";
+import { type CheckSchema, DiscoveryService, type RegistrationSchema } from "./gen/gossip/v1/discovery_pb.js";
 import type { Link } from "./link.js";
 import { checkOptions } from "./options.js";
 import { Changes, createScope } from "./waiting.js";
@@ -27,6 +27,24 @@ export type InstanceOptions = Omit<
   /** The hold of a lock. The instance is listed only while that lasts. */
   hold?: { readonly name: string; readonly token: number };
 };
+
+export type CheckOptions = Exclude<MessageInitShape<typeof CheckSchema>, { $typeName: string }>;
+
+/** Names an instance. With an `id`, it means only the registrations that have that ID. */
+export type InstanceName = Pick<InstanceOptions, "service" | "address" | "port" | "id">;
+
+/** The state of a heartbeat check. Without either text, the check passes. */
+export interface HeartbeatOptions extends CallOptions {
+  /** Why the check is critical. */
+  problem?: string;
+  /** Why the check warns. The instance then serves with its `warningWeight`. */
+  warning?: string;
+}
+
+export function encodeHeartbeat({ problem, warning }: HeartbeatOptions) {
+  if (problem && warning) throw new TypeError("warning cannot be combined with problem; omit one of the two");
+  return { problem: problem || warning, isWarning: Boolean(warning) };
+}
 
 export interface Registration {
   /** Deregisters the instance. */
@@ -53,13 +71,14 @@ export async function register(
     holder: instance.holder || randomUUID(),
     hold: instance.hold && { name: instance.hold.name, token: BigInt(instance.hold.token) },
   };
-  const id = `${instance.service}/${instance.address ?? ""}/${instance.port}`;
-  /** As in the API, a drain includes what the client has registered before, for example with other tags. */
+  const place = `${String(instance.service).toLowerCase()}/${instance.address ?? ""}/${instance.port}`;
+  const { id } = instance;
+  /** As in the API, a drain includes what the client has registered before, for example with other tags, but no other ID. */
   function drainEarlier() {
     const started = [];
     for (const [drain, other] of instance.holder ? [] : connection.registrations) {
       if (drain === startDrain) break;
-      if (other === id) started.push(drain());
+      if (other.place === place && (other.id === id || !other.id || !id)) started.push(drain());
     }
     return Promise.all(started);
   }
@@ -88,24 +107,11 @@ export async function register(
 
   /** Runs one Hold call to its end. */
   async function hold(link: Link, call: AbortController, onAccepted: () => void, onFailure: () => void) {
-    // A node of release 0.12.0 would ignore a lock's hold, so it is made to list nothing.
-    const servesUnderHold = Boolean(registration.hold && !registration.draining);
-    const sent = { ...registration, servesUnderHold, draining: registration.draining || servesUnderHold };
-    const request = { registration: sent, reportSync: true, isHolderUnique: !instance.holder };
+    const request = { registration: { ...registration }, reportSync: true, isHolderUnique: !instance.holder };
     let overlap: NodeJS.Timeout | undefined;
     open.add(call);
     try {
-      for await (const { instance: found } of watchdog.observe(
-        link,
-        DiscoveryService.method.hold,
-        request,
-        call.signal,
-        onFailure,
-      )) {
-        if (servesUnderHold && found?.health === InstanceHealth.DRAINING && !found.hold) {
-          const message = `the node ${found.nodeId} runs a release that cannot bind an instance to a hold; upgrade it`;
-          throw new GossipError(message, status.FAILED_PRECONDITION, { reason: "INCOMPATIBLE_PROTOCOL" });
-        }
+      for await (const _ of watchdog.observe(link, DiscoveryService.method.hold, request, call.signal, onFailure)) {
         overlap ??= endCallsBefore(call, link);
         onAccepted();
       }
@@ -143,7 +149,7 @@ export async function register(
     await changes.until(() => isDrained, scope.signal, REGISTER_WAIT);
   }
 
-  if (!instance.holder) connection.registrations.set(startDrain, id);
+  if (!instance.holder) connection.registrations.set(startDrain, { place, id });
   await new Promise<void>((resolve, reject) => {
     let hasReturned = false;
     const finish = (error?: unknown) => {

@@ -95,7 +95,7 @@ test("invalid options and values are rejected at once", async () => {
   await assert.rejects(client.register({ service: "web", port: -1 }), /invalid/);
   await assert.rejects(client.register({ service: "Web!", port: 80 }), { reason: "INVALID_ARGUMENT" });
   await assert.rejects(client.mirror("x".repeat(2 << 20)).ready(), { reason: "MESSAGE_LIMIT" });
-  await assert.rejects(client.watchService("Web!").next(), { reason: "INVALID_ARGUMENT" });
+  await assert.rejects(client.watchService("web", { tags: [""] }).next(), { reason: "INVALID_ARGUMENT" });
   await assert.rejects(client.put("huge", new Uint8Array(13 << 20)), { mayHaveTakenEffect: false });
 });
 
@@ -653,14 +653,20 @@ test("every method rejects an option that it would ignore", async () => {
     add: (options) => client.add(key, 1, options),
     browse: (options) => client.browse(key, options).next(),
     delete: (options) => client.delete(key, options),
+    deregister: (options) => client.deregister({ service: key, port: 80 }, options),
+    deregisterMachineCheck: (options) => client.deregisterMachineCheck(key, options),
     get: (options) => client.get(key, options),
     getCounter: (options) => client.getCounter(key, options),
     getMany: (options) => client.getMany([key], options),
     heartbeat: (options) => client.heartbeat({ service: key, port: 80 }, options),
+    heartbeatMachine: (options) => client.heartbeatMachine(key, options),
     list: (options) => client.list(key, options).next(),
+    listInstances: (options) => client.listInstances(key, options).next(),
+    listMachineChecks: (options) => client.listMachineChecks(options).next(),
     mirror: (options) => client.mirror(key, options),
     publish: (options) => client.publish(key, "v", options),
     register: (options) => client.register({ service: key, port: 80 }, options),
+    registerMachineCheck: (options) => client.registerMachineCheck({ id: key }, options),
     registerPermanently: (options) => client.registerPermanently({ service: key, port: 80 }, options),
     resolve: (options) => client.resolve(key, options),
     stub: (options) => client.stub(KeyValueService).getMany({ keys: [key] }, options),

@@ -3,6 +3,7 @@ package recipes
 import (
 	"context"
 	"net"
+	"slices"
 	"strconv"
 
 	"google.golang.org/grpc/resolver"
@@ -38,8 +39,9 @@ func (r *Resolver) Build(target resolver.Target, conn resolver.ClientConn, _ res
 	return watch(cancel), nil
 }
 
-// nearestZone returns the addresses in the zone of the first instance, which is the nearest.
+// nearestZone returns the addresses in the zone of the first instance that has a port, which is the nearest.
 func nearestZone(instances []*gossipv1.Instance) []resolver.Address {
+	instances = slices.DeleteFunc(instances, func(one *gossipv1.Instance) bool { return one.GetPort() == 0 })
 	var found []resolver.Address
 	for _, one := range instances {
 		if one.GetZone() == instances[0].GetZone() {

@@ -5,11 +5,9 @@ import static java.util.concurrent.TimeUnit.MILLISECONDS;
 
 import io.gossip.v1.DiscoveryServiceGrpc;
 import io.gossip.v1.DiscoveryServiceHoldRequest;
-import io.gossip.v1.InstanceHealth;
 import io.gossip.v1.Registration;
 import io.grpc.Context;
 import io.grpc.Deadline;
-import io.grpc.Status;
 import java.time.Duration;
 import java.util.ArrayDeque;
 import java.util.Deque;
@@ -44,10 +42,11 @@ public final class RegisteredInstance extends ResumingStream {
     request = DiscoveryServiceHoldRequest.newBuilder().setRegistration(held).setReportSync(true).setIsHolderUnique(isUnique).build();
   }
 
-  /** Whether another registration names the same instance, and neither has a holder of its own. */
+  /** Whether another registration names the same instance, and neither has a holder of its own. Different IDs are different roles. */
   boolean isOf(Registration other) {
     return given.getHolder().isEmpty() && other.getHolder().isEmpty()
-        && given.getService().equals(other.getService()) && given.getAddress().equals(other.getAddress()) && given.getPort() == other.getPort();
+        && (given.getId().equals(other.getId()) || given.getId().isEmpty() || other.getId().isEmpty())
+        && given.getService().equalsIgnoreCase(other.getService()) && given.getAddress().equals(other.getAddress()) && given.getPort() == other.getPort();
   }
 
   /** Like {@link #drain(Duration)}, with a wait of 5 seconds. */
@@ -98,19 +97,10 @@ public final class RegisteredInstance extends ResumingStream {
     if (isOutdated()) {
       request = request.toBuilder().setRegistration(request.getRegistration().toBuilder().setDraining(true)).build();
     }
-    // A node of release 0.12.0 would ignore a lock's hold, so it is made to list nothing.
-    boolean servesUnderHold = given.hasHold() && !request.getRegistration().getDraining();
-    var sent = !servesUnderHold ? request
-        : request.toBuilder().setRegistration(request.getRegistration().toBuilder().setDraining(true).setServesUnderHold(true)).build();
     var call = newCallContext();
     var isAccepted = new AtomicBoolean();
     try {
-      boolean isDeregistered = follow(link, call, DiscoveryServiceGrpc.getHoldMethod(), sent, response -> {
-        var found = response.getInstance();
-        if (servesUnderHold && found.getHealth() == InstanceHealth.INSTANCE_HEALTH_DRAINING && !found.hasHold()) {
-          String message = "the node " + found.getNodeId() + " runs a release that cannot bind an instance to a hold; upgrade it";
-          throw GossipException.withReason(Status.FAILED_PRECONDITION, "INCOMPATIBLE_PROTOCOL", message);
-        }
+      boolean isDeregistered = follow(link, call, DiscoveryServiceGrpc.getHoldMethod(), request, _ -> {
         if (!isAccepted.getAndSet(true) && !earlierCalls.isEmpty()) {
           endAfterOverlap(List.copyOf(earlierCalls), call, link, Times.after(OVERLAP_PERIOD));
         }

@@ -16,6 +16,7 @@ import java.util.Comparator;
 import java.util.HashMap;
 import java.util.IdentityHashMap;
 import java.util.List;
+import java.util.Locale;
 import java.util.Map;
 import java.util.Objects;
 import java.util.concurrent.ThreadLocalRandom;
@@ -34,7 +35,7 @@ public final class ServiceWatch extends ResumingStream {
 
   private record Key(String service, String address, int port) {
     Key(Instance instance) {
-      this(instance.getService(), instance.getAddress(), instance.getPort());
+      this(instance.getService().toLowerCase(Locale.ROOT), instance.getAddress(), instance.getPort());
     }
   }
 
