@@ -11,7 +11,6 @@ class MemberMarks:
     """
 
     def __init__(self) -> None:
-        self.outdated: set[str] = set()
         self.levels: dict[str, int] = {}
 
     def on_member_record(self, old: Record | None, new: Record | None) -> None:

@@ -4,7 +4,7 @@ import pytest
 
 from gossip_grpc.core.model.atomic_batches import is_same_batch
 from gossip_grpc.core.model.lamport import LANES, TICKS_PER_SECOND, LamportClock
-from gossip_grpc.core.model.records import Kind, version_of
+from gossip_grpc.core.model.records import Kind, flags_of, version_of
 from gossip_grpc.core.replica.lineages import MAX_ROOT_AGE, derive_conditional
 from gossip_grpc.core.writing.writes import PutEntry
 from tests.core.test_short_lived import start, sync
@@ -78,3 +78,12 @@ def test_touches_keep_their_versions_and_form_no_batch():
     touches = [engine.writes.touch(key, 90_000, 0.0) for key in "ab"]
     assert list(map(version_of, touches)) == list(map(version_of, batch))
     assert (is_same_batch(*batch), is_same_batch(*touches), is_same_batch(batch[1], touches[0])) == (True, False, False)
+
+
+def test_a_node_bound_key_keeps_its_flags_in_a_new_generation():
+    engine = start()
+    records = engine.writes.put_many([PutEntry("k", "v", 0, True, 7), PutEntry("plain", "v", 0, True)], 0.0)
+    engine.store.start_generation(engine.store.origin.generation + 1)
+    rewritten = engine.store.rewrite_leases(records, 1.0)
+    assert list(map(flags_of, rewritten)) == [7, 0]
+    assert engine.store.get(Kind.REGISTER, "k") is rewritten[0]

@@ -7,6 +7,7 @@ from gossip_grpc.client import Item
 from gossip_grpc.core.model.records import Kind, Lineage, make_record
 from gossip_grpc.errors import RemoteError
 from gossip_grpc.node.wire.records import decode_records, encode_records
+from tests.node.web.consul.calls import get, put
 from tests.support.nodes import config, take
 from tests.support.samples import A
 
@@ -42,3 +43,17 @@ def test_a_peer_cannot_send_a_version_outside_the_root_and_the_clock():
     assert send(7) == 7
     with pytest.raises(RemoteError, match="ordinal"):
         send(10)
+
+
+async def test_consuls_index_rises_when_a_late_plain_write_beats_a_cas(node):
+    await node.kv.put("key", "first")
+    first = await node.kv.get("key")
+    indexes = [(await get(node, "kv/key")).version]
+    for value in b"second", b"third":
+        assert await put(node, f"kv/key?cas={indexes[-1]}", value) is True
+        indexes.append((await get(node, "kv/key")).version)
+    late = make_record(Kind.REGISTER, "key", A, 1, first.clock + 16, "late", None)
+    assert late.clock < (await node.kv.get("key")).clock
+    node.driver.write(lambda now: node.engine.writes.publish_records([late], now))
+    reply = await get(node, "kv/key?raw")
+    assert (reply.body, [*indexes, reply.version]) == (b"late", sorted({*indexes, reply.version}))
