@@ -22,6 +22,7 @@ from gossip_grpc.core.model.records import Kind, Lease, Record, flags_of
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.storage import backups
 from gossip_grpc.node.storage.backup_files import check_backup, check_log, describe_held_writes
+from gossip_grpc.node.storage.owned_keys import read_owned_keys
 
 
 class BackupReader:
@@ -36,6 +37,7 @@ class BackupReader:
         self._path = path
         self._prefix = prefix
         self._keys: list[str] = []
+        self._held: set[str] = set()
         self._has_other_data = False
         self._skipped: Counter[str] = Counter()
 
@@ -55,6 +57,7 @@ class BackupReader:
 
     def items(self) -> Iterator[Item]:
         try:
+            self._held = read_owned_keys(self._path)
             for stored in backups.read_stored_records(self._path, self._prefix):
                 is_key = stored.record.kind is Kind.REGISTER and stored.area is Area.SLOT
                 if is_key and (item := self._convert(stored.record)) is not None:
@@ -68,6 +71,9 @@ class BackupReader:
     def _convert(self, record: Record) -> Item | None:
         key, content = str(record.slot), record.content
         if content is None or key.startswith(RESERVED_PREFIX):  # deleted, or a service instance
+            return None
+        if key in self._held:  # a copy would outlive the session, and name a leader forever
+            self._skipped["held by a Consul session, which only its client can acquire again"] += 1
             return None
         if not isinstance(content, Lease):
             return Item(key, content, flags=flags_of(record))

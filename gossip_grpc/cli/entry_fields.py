@@ -1,6 +1,7 @@
 """Converts the fields of one entry of an imported file to an item for `put_many`."""
 
 import binascii
+import re
 import time
 from base64 import b64decode
 from collections.abc import Callable
@@ -17,22 +18,56 @@ _IGNORED_FIELDS = {"clock", "dot", "written_by", "written_at"}
 
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
 
+_CONSUL_API_FIELDS = {
+    "Key",
+    "Flags",
+    "Value",
+    "Namespace",
+    "Partition",
+    "Session",
+    "LockIndex",
+    "CreateIndex",
+    "ModifyIndex",
+}
+"""Those of `GET /v1/kv/?recurse`, which, unlike an export, shows the keys that a session holds."""
+
 _CONSUL_LOCK_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 """The flags by which Consul's libraries mark the keys of locks and of semaphores."""
 
 
-def convert_consul_entry(found: object, warn: Callable[[str, str], None]) -> dict[str, Any]:
-    """Convert an entry of `consul kv export`. Consul records no type, so a value that is valid UTF-8 becomes text.
+class HeldKeys:
+    """Recognizes the keys that a Consul session holds. A copy would outlive its session, and name a leader forever.
+
+    An export has no sessions, but the libraries' locks have flags, and Patroni's keys have fixed names.
+    """
+
+    def __init__(self) -> None:
+        self._patroni_keys: re.Pattern[str] | None = None  # an export is sorted, so `initialize` precedes them
+
+    def is_held(self, found: object) -> bool:
+        if not isinstance(found, dict):
+            return False
+        if "Key" in found:
+            return bool(found.get("Session"))
+        if found.get("flags") in _CONSUL_LOCK_FLAGS:
+            return True
+        if (key := str(found.get("key"))).endswith("/initialize"):
+            folder = key.removesuffix("initialize")
+            self._patroni_keys = re.compile(f"{re.escape(folder)}(?:leader|members/[^/]+)")
+        return self._patroni_keys is not None and self._patroni_keys.fullmatch(key) is not None
+
+
+def convert_consul_entry(found: object) -> dict[str, Any]:
+    """Convert an entry of Consul. Consul records no type, so a value that is valid UTF-8 becomes text.
 
     Raises:
         ValueError: the entry is invalid.
     """
     if not isinstance(found, dict):
         raise ValueError('it must be an object such as {"key": "a", "flags": 0, "value": "Yg=="}')
-    for name in sorted(found.keys() - _CONSUL_FIELDS):
+    for name in sorted(found.keys() - (_CONSUL_API_FIELDS if "Key" in found else _CONSUL_FIELDS)):
         raise ValueError(f"{name[:80]!r} is not a field of `consul kv export`, which has key, flags and value")
-    if found.get("flags") in _CONSUL_LOCK_FLAGS:
-        warn("flags", "marks the key of a Consul lock, which becomes a permanent key")
+    found = {name.lower(): value for name, value in found.items()}
     encoded = "" if found.get("value") is None else found["value"]
     try:
         value: object = b64decode(encoded, validate=True).decode()

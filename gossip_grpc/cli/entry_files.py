@@ -9,7 +9,7 @@ from collections.abc import Iterator
 from itertools import islice
 from typing import IO
 
-from gossip_grpc.cli.entry_fields import FIELDS, convert_consul_entry
+from gossip_grpc.cli.entry_fields import FIELDS, HeldKeys, convert_consul_entry
 from gossip_grpc.cli.exits import warn
 from gossip_grpc.common import parsing
 from gossip_grpc.common.input_files import MAX_FILE_BYTES, describe_character
@@ -22,7 +22,7 @@ _MAX_ENTRY_LINES = 100
 
 _EXPIRY_COLUMN = re.compile(r"(?<![a-z])(?:ttl|expir)")
 
-_MAX_HEADER_LINE = 100
+_MAX_HEADER_LINE, _MAX_NAMED_KEYS = 100, 3
 _NOT_TEXT = re.compile("[\0\udc80-\udcff]")
 _SEPARATOR = re.compile(r"[\s,]*")
 _TRUNCATED_MESSAGE = "an entry or the array is not closed, so the file may be truncated"
@@ -33,6 +33,7 @@ class EntryFile(ABC):
 
     Attributes:
         unit: what `position` counts.
+        held_keys: the first few keys that were left out, because a Consul session holds them, and in `held_count` all.
     """
 
     def __init__(self, file: IO[bytes]) -> None:
@@ -40,6 +41,8 @@ class EntryFile(ABC):
         # Invalid bytes are escaped, so that the error can name their line.
         self._text = io.TextIOWrapper(file, encoding="utf-8-sig", errors="surrogateescape", newline="")
         self._warned: set[str] = set()
+        self.held_keys: list[str] = []
+        self.held_count = 0
 
     @abstractmethod
     def __iter__(self) -> Iterator[object]: ...
@@ -83,6 +86,7 @@ class JsonFile(EntryFile):
         self._is_in_array = False
 
     def __iter__(self) -> Iterator[object]:
+        held = HeldKeys()
         for found in self._read_objects():
             # `flags` is optional for Consul, so nothing in such an array tells base64 from text. `kv list` has `clock`.
             if self._is_in_array and not self._named_format and isinstance(found, dict) and "clock" not in found:
@@ -90,7 +94,13 @@ class JsonFile(EntryFile):
                     "an array needs --format consul if its values are base64, as in `consul kv export`, or --format "
                     "json if they are text"
                 )
-            yield convert_consul_entry(found, self.warn_once) if self._named_format == "consul" else found
+            if self._named_format != "consul":
+                yield found
+            elif held.is_held(found):
+                self.held_count += 1
+                self.held_keys = [*self.held_keys, str(convert_consul_entry(found)["key"])][:_MAX_NAMED_KEYS]
+            else:
+                yield convert_consul_entry(found)
 
     def _read_objects(self) -> Iterator[object]:
         decoder = json.JSONDecoder(parse_int=parsing.json_integer)

@@ -54,6 +54,9 @@ class EntryReader:
             found.append(f"{self._first_repeat}. Of several entries for a key, the last one counts")
         if self._expired_positions:
             found.append(f"skipped {show.format_count(len(self._expired_positions), 'key')} whose TTL has ended")
+        if count := self._file.held_count:
+            names = ", ".join(repr(key[:80]) for key in self._file.held_keys)
+            found.append(f"skipped {show.format_count(count, 'key')} of Consul's sessions and locks, such as {names}")
         if self._node_bound_count:
             found.append(
                 f"the file has {show.format_count(self._node_bound_count, 'node-bound key')}. A load binds such a key "

@@ -99,7 +99,7 @@ def may_lack_later_value(versions: Sequence[Version], sources: Sequence[HistoryS
 
 def _may_lack_previous(write: Version, versions: Sequence[Version], sources: Mapping[str, HistorySource]) -> bool:
     """Whether a write is missing from its own node's journal, while no other node recorded the value that it ended."""
-    source = sources.get(write.node_id)
+    source = sources.get(write.dot.origin.node_id)
     if not (write.written_at and has_missed(source, write.written_at)):
         return False
     if earlier := versions[versions.index(write) + 1 :]:

@@ -176,6 +176,7 @@ def _read_version(version: history_pb2.Version) -> Version:
         expires_at=read_time(version, "expire_time"),
         node_bound=version.node_bound,
         flags=version.flags,
+        forwarded_by=version.written_by,
     )
 
 

@@ -66,11 +66,13 @@ class Version:
     """Whether the value is bound to the node that accepted it."""
     flags: int = 0
     """The number that was written with the value."""
+    forwarded_by: str = ""
+    """The node that the writer has called, if another one has decided the write."""
 
     @property
     def node_id(self) -> str:
-        """The node that accepted the write."""
-        return self.dot.origin.node_id
+        """The node that the writer has called."""
+        return self.forwarded_by or self.dot.origin.node_id
 
     @property
     def written_at(self) -> float | None:

@@ -57,5 +57,5 @@ class OwnVote:
         lifecycle.member = lifecycle.member._replace(
             abstains=not has_vote, list_checksum=checksum, is_standalone=is_standalone, conditional_prefixes=prefixes
         )
-        lifecycle.joining.set_voters(self.listed, own, self._store.members())
+        lifecycle.joining.set_voters(self.listed, own, self._store.members(), has_join=self._has_join)
         self._rules.set_list(frozenset([own]) if is_standalone else self.listed)

@@ -43,7 +43,7 @@ MAX_ROOT_AGE = 3_600 * TICKS_PER_SECOND
 
 def derive_touch(parent: Record, expires_at: int) -> Lineage:
     """Return the lineage of a touch that extends a record until a time, in Unix milliseconds."""
-    root_clock, root_origin, version, _, flags, ordinal = parent.lineage or Lineage(parent.clock, parent.origin)
+    root_clock, root_origin, version, _, flags, ordinal, _ = parent.lineage or Lineage(parent.clock, parent.origin)
     return Lineage(root_clock, root_origin, version or parent.dot, expires_at, flags, ordinal)
 
 
@@ -63,6 +63,11 @@ def derive_conditional(store: Store, key: str, clock: int, now: float) -> Lineag
 def add_flags(lineage: Lineage | None, clock: int, origin: Origin, flags: int) -> Lineage | None:
     """Return the lineage of a write with flags. A fresh write becomes its own root, which leaves its rank as it is."""
     return (lineage or Lineage(clock, origin))._replace(flags=flags) if flags else lineage
+
+
+def add_writer(lineage: Lineage | None, clock: int, origin: Origin, writer: str) -> Lineage | None:
+    """Like `add_flags`, for the node that has forwarded a conditional write."""
+    return (lineage or Lineage(clock, origin))._replace(writer=writer) if writer else lineage
 
 
 def end_orphans(store: Store, now: float) -> list[Record]:

@@ -58,6 +58,7 @@ def encode_version(record: Record, state: VersionState.ValueType, replaced_by: R
             dot.sequence = write.sequence
     if record.lineage is not None:
         version.rank, version.flags = rank_of_record(record), record.lineage.flags
+        version.written_by = record.lineage.writer
     if (lease := record.lease) is not None:
         version.node_bound = lease.node_bound
         if lease.expires_at:

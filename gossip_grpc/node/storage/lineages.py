@@ -1,7 +1,8 @@
 """The text form of a record's lineage (core/replica/lineages.py), in the column `lineage` of the table `records`.
 
 A row's checksum does not cover this column, so the text has a checksum of its own. Release 0.13.0 would misread a
-further word, so the `ordinal` is stored apart: in the row's column `epoch`, and beside the held lineages.
+further word, so `ordinal` and `writer` are stored apart: in the row's columns `epoch` and `facts`, and beside the held
+lineages.
 """
 
 import sqlite3
@@ -14,7 +15,7 @@ from gossip_grpc.core.model.records import Dot, Lineage, Origin
 
 def encode_lineage(lineage: Lineage) -> str:
     """Return the words of a lineage, followed by their checksum. No node ID contains a space."""
-    clock, (node_id, generation), version, renewal, flags, _ = lineage
+    clock, (node_id, generation), version, renewal, flags, *_ = lineage
     text = f"{clock} {node_id} {generation}"
     if version is not None:
         text = f"{text} {version.origin.node_id} {version.origin.generation} {version.sequence} {renewal}"

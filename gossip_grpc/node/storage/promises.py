@@ -5,7 +5,7 @@
 | `promise` | the holder, the range and the voters |
 | `held` | the position of the held group, and the node's standing |
 | `held_records` | the records of that group. They may be large, so only a change rewrites them |
-| `held_lineages` | their lineages by write ID, and the ordinals of those |
+| `held_lineages` | their lineages by write ID, and the ordinals and writers of those |
 
 The first two also have the running time of their commit. A row with another time than the head's is outdated.
 """
@@ -38,6 +38,7 @@ def write_held_records(connection: sqlite3.Connection, records: tuple[Record, ..
     write_meta(connection, "held_records", _encode(list(map(_to_row, records))))
     lineages = {str(record.dot): encode_lineage(record.lineage) for record in records if record.lineage is not None}
     lineages |= {f"{one.dot} ordinal": str(version_of(one)) for one in records if one.lineage and one.lineage.ordinal}
+    lineages |= {f"{one.dot} writer": one.lineage.writer for one in records if one.lineage and one.lineage.writer}
     if lineages:
         write_meta(connection, "held_lineages", _encode(lineages))
 
@@ -84,5 +85,6 @@ def _from_row(row: list[Any], lineages: dict[str, str]) -> Record:
     content = Lease(value, *lease) if lease else value
     origin = Origin(node_id, generation)
     text = lineages.get(str(dot := Dot(origin, sequence)))
-    lineage = None if text is None else decode_lineage(text)._replace(ordinal=int(lineages.get(f"{dot} ordinal", 0)))
+    ordinal, writer = int(lineages.get(f"{dot} ordinal", 0)), lineages.get(f"{dot} writer", "")
+    lineage = None if text is None else decode_lineage(text)._replace(ordinal=ordinal, writer=writer)
     return make_record(Kind.REGISTER, key, origin, sequence, clock, content, lineage)

@@ -3,6 +3,7 @@
 import json
 import sqlite3
 from collections.abc import Callable, Iterable, Iterator
+from sys import intern
 from typing import Any, NamedTuple
 
 from gossip_grpc.core.model.changes import Area, StoredRecord
@@ -68,7 +69,8 @@ def encode_row(stored: StoredRecord, offsets: ClockOffsets, origin_id: Callable[
         value, expires_at, ephemeral, lifetime = lease
     if kind is _REGISTER:
         key, value = slot, content if lease is None else value
-        epoch = 0 if record.lineage is None else record.lineage.ordinal
+        if record.lineage is not None:
+            epoch, facts = record.lineage.ordinal, record.lineage.writer or None
     elif kind in _SHARES:
         origin, epoch = split_actor(slot[1])
         key, about = slot[0], origin_id(origin)
@@ -140,8 +142,8 @@ def decode_row(
     content: Any
     if kind is Kind.REGISTER:
         content = value if expires_at is None else Lease(value, expires_at, bool(ephemeral), lifetime or 0)
-        if epoch and lineage is not None:
-            lineage = lineage._replace(ordinal=unpack(epoch))
+        if (epoch or facts) and lineage is not None:
+            lineage = lineage._replace(ordinal=unpack(epoch or 0), writer=intern(facts or ""))
     elif kind in _SHARES:
         slot = (key, make_actor(origin(about), unpack(epoch or 0)))
         sums = (unpack(first), unpack(second))

@@ -98,13 +98,16 @@ async def test_a_promise_survives_a_restart_unless_an_older_release_has_run_sinc
 
 
 def test_a_stored_promise_has_its_group_unless_it_is_a_backup_or_0_9_has_run_since():
-    promise = PROMISE._replace(standing=Standing.FOUNDER)
+    promise = PROMISE._replace(standing=Standing.RESTORED)
     head, later = (add_promise(Head("default", "a", 1, running_milliseconds=time), promise) for time in (7, 8))
     with closing(sqlite3.connect(":memory:")) as database:
         database.execute("CREATE TABLE meta (name TEXT PRIMARY KEY, value)")
+        database.execute("CREATE TABLE records (kind)")
         write_held_records(database, GROUP.records)
         assert read_promise(database, head) == promise
         assert read_promise(database, head._replace(restored=True)) == Promise()
+        database.execute("INSERT INTO records VALUES (?)", (int(Kind.MEMBER),))
+        assert read_promise(database, head._replace(restored=True)) == Promise(standing=Standing.RESTORED)
         assert read_promise(database, later._replace(held=head.held)) == Promise(*PROMISE[:4])
         for damage in {"promise": "[7]"}, {"held": "{"}:
             with pytest.raises(ValueError, match=r"meta\.promise"):

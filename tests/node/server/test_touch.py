@@ -80,7 +80,9 @@ async def test_lineages_outlast_a_restart_and_damage_to_one_is_found(tmp_path):
 
 
 def test_a_voter_keeps_the_lineages_of_its_held_group():
-    derived = make_record(Kind.REGISTER, "key", Origin("a", 2), 1, 9, "v", Lineage(5, Origin("b", 1), ordinal=7))
+    derived = make_record(
+        Kind.REGISTER, "key", Origin("a", 2), 1, 9, "v", Lineage(5, Origin("b", 1), ordinal=7, writer="c")
+    )
     promise = Promise(held=Group(9, (derived, Record(Kind.REGISTER, "new", Origin("a", 2), 2, 9, "v"))))
     with memory() as connection:
         write_held_records(connection, promise.held.records)

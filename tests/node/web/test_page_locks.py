@@ -8,6 +8,7 @@ import pytest
 
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.process.security.access import Role, format_entry
+from tests.node.web.consul.calls import get, put
 from tests.node.web.test_page_edits import answer, click, open_dialog, wait_closed
 from tests.node.web.test_page_results import TOKEN, expect_result, sign_in
 from tests.stock_clients.operations import replace_file
@@ -26,7 +27,7 @@ async def test_the_locks_are_listed_with_their_holders_until_they_end(page, node
             await page.get_by_text("2 locks").wait_for()
             name, holder, value, _, *rest = await leader.locator("th, td").all_inner_texts()
             assert (name, "billing" in holder, value) == ("leader", True, "<b>10.0.0.7:8080</b>")
-            assert rest == ["0 waiting", str(hold.token), "15 s"]
+            assert rest == ["0 waiting", str(hold.token), "15 s", ""]
         await leader.wait_for(state="detached")
         await page.get_by_role("row").filter(has_text="jobs/report").get_by_text("an embedded node").wait_for()
         await page.get_by_role("searchbox").fill("other/")
@@ -37,13 +38,26 @@ async def test_a_semaphore_shows_each_holder_with_its_start_and_the_waiters(page
     async with node.lock("jobs", limit=2), node.lock("jobs", limit=2):
         waiter = asyncio.create_task(node.lock("jobs", limit=2).__aenter__())
         await page.goto(f"http://{node.http_address}/#locks")
-        await page.get_by_text("2 holders").wait_for()
+        await page.get_by_text("2 holders, 1 waiting").wait_for()
         row = page.get_by_role("row").filter(has_text="place 1, limit 2")
-        await row.get_by_text("1 waiting").wait_for()
+        assert await page.get_by_role("cell", name="1 waiting").count() == 1
         since = datetime.fromisoformat(await row.locator("time").get_attribute("datetime"))
         assert since.timestamp() == pytest.approx((await node.locks())[1].acquired_at, abs=0.01)
         waiter.cancel()
         await asyncio.wait([waiter])
+
+
+async def test_a_session_is_shown_with_its_keys_and_can_be_ended(page, node):
+    one = (await put(node, "session/create", {"Name": "<i>db</i>", "TTL": "60s"}))["ID"]
+    await put(node, f"kv/service/db/leader?acquire={one}")
+    await page.goto(f"http://{node.http_address}/#locks")
+    await page.get_by_text("1 lock, 1 session").wait_for()
+    row = page.get_by_role("row").filter(has_text="Session <i>db</i>")
+    await row.get_by_text("holds service/db/leader").wait_for()
+    await row.get_by_role("button", name="End <i>db</i>").click()
+    await page.get_by_role("alertdialog").get_by_role("button", name="End session").click()
+    await page.get_by_text("ended, in its lock delay").wait_for()
+    assert (await get(node, "session/list")).document == []
 
 
 async def test_a_phone_shows_the_whole_holder_and_value(page, node):

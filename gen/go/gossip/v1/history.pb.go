@@ -176,7 +176,9 @@ type Version struct {
 	// write that it builds on, or a value that has been touched. Empty otherwise.
 	Rank []byte `protobuf:"bytes,12,opt,name=rank,proto3" json:"rank,omitempty"`
 	// The `flags` that were written with the value.
-	Flags         uint64 `protobuf:"varint,13,opt,name=flags,proto3" json:"flags,omitempty"`
+	Flags uint64 `protobuf:"varint,13,opt,name=flags,proto3" json:"flags,omitempty"`
+	// The node that the writer has called, if another one has decided the write. Empty if that is the node in `dot`.
+	WrittenBy     string `protobuf:"bytes,14,opt,name=written_by,json=writtenBy,proto3" json:"written_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -300,6 +302,13 @@ func (x *Version) GetFlags() uint64 {
 		return x.Flags
 	}
 	return 0
+}
+
+func (x *Version) GetWrittenBy() string {
+	if x != nil {
+		return x.WrittenBy
+	}
+	return ""
 }
 
 // A period in which a journal may have missed versions.
@@ -1007,7 +1016,7 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"credential\x18\x01 \x01(\tR\n" +
 	"credential\x12\x12\n" +
 	"\x04name\x18\x02 \x01(\tR\x04name\x12\x12\n" +
-	"\x04host\x18\x03 \x01(\tR\x04host\"\xe0\x03\n" +
+	"\x04host\x18\x03 \x01(\tR\x04host\"\xff\x03\n" +
 	"\aVersion\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12\x1b\n" +
@@ -1025,7 +1034,9 @@ const file_gossip_v1_history_proto_rawDesc = "" +
 	"\n" +
 	"node_bound\x18\v \x01(\bR\tnodeBound\x12\x12\n" +
 	"\x04rank\x18\f \x01(\fR\x04rank\x12\x14\n" +
-	"\x05flags\x18\r \x01(\x04R\x05flags\"\x94\x01\n" +
+	"\x05flags\x18\r \x01(\x04R\x05flags\x12\x1d\n" +
+	"\n" +
+	"written_by\x18\x0e \x01(\tR\twrittenBy\"\x94\x01\n" +
 	"\n" +
 	"HistoryGap\x129\n" +
 	"\n" +

@@ -132,7 +132,9 @@ type Entry struct {
 	OwnerToken uint64 `protobuf:"varint,10,opt,name=owner_token,json=ownerToken,proto3" json:"owner_token,omitempty"`
 	// Orders the values of this key: a value that replaces another has a higher version, at every node. Touch keeps it.
 	// Compare this and not `clock`, which falls when a plain write beats a conditional one. 0 from release 0.13.0.
-	Version       uint64 `protobuf:"varint,11,opt,name=version,proto3" json:"version,omitempty"`
+	Version uint64 `protobuf:"varint,11,opt,name=version,proto3" json:"version,omitempty"`
+	// The node that the writer has called, if another one has decided the write. Empty if that is the node in `dot`.
+	WrittenBy     string `protobuf:"bytes,12,opt,name=written_by,json=writtenBy,proto3" json:"written_by,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
 }
@@ -242,6 +244,13 @@ func (x *Entry) GetVersion() uint64 {
 		return x.Version
 	}
 	return 0
+}
+
+func (x *Entry) GetWrittenBy() string {
+	if x != nil {
+		return x.WrittenBy
+	}
+	return ""
 }
 
 // Many entries, with a list for each field of Entry. A list of numbers or booleans has one item for each key, or none
@@ -2430,7 +2439,7 @@ var File_gossip_v1_kv_proto protoreflect.FileDescriptor
 
 const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\n" +
-	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xd9\x02\n" +
+	"\x12gossip/v1/kv.proto\x12\tgossip.v1\x1a\x1egoogle/protobuf/duration.proto\x1a\x1fgoogle/protobuf/timestamp.proto\x1a\x16gossip/v1/common.proto\"\xf8\x02\n" +
 	"\x05Entry\x12\x10\n" +
 	"\x03key\x18\x01 \x01(\tR\x03key\x12&\n" +
 	"\x05value\x18\x02 \x01(\v2\x10.gossip.v1.ValueR\x05value\x12 \n" +
@@ -2446,7 +2455,9 @@ const file_gossip_v1_kv_proto_rawDesc = "" +
 	"\vowner_token\x18\n" +
 	" \x01(\x04R\n" +
 	"ownerToken\x12\x18\n" +
-	"\aversion\x18\v \x01(\x04R\aversion\"\x9b\x03\n" +
+	"\aversion\x18\v \x01(\x04R\aversion\x12\x1d\n" +
+	"\n" +
+	"written_by\x18\f \x01(\tR\twrittenBy\"\x9b\x03\n" +
 	"\fEntryColumns\x12\x12\n" +
 	"\x04keys\x18\x01 \x03(\tR\x04keys\x12\x17\n" +
 	"\ais_data\x18\x02 \x03(\bR\x06isData\x12\x14\n" +

@@ -102,6 +102,7 @@ class Version(_message.Message):
     NODE_BOUND_FIELD_NUMBER: _builtins.int
     RANK_FIELD_NUMBER: _builtins.int
     FLAGS_FIELD_NUMBER: _builtins.int
+    WRITTEN_BY_FIELD_NUMBER: _builtins.int
     key: _builtins.str
     """The key."""
     is_delete: _builtins.bool
@@ -118,6 +119,8 @@ class Version(_message.Message):
     """
     flags: _builtins.int
     """The `flags` that were written with the value."""
+    written_by: _builtins.str
+    """The node that the writer has called, if another one has decided the write. Empty if that is the node in `dot`."""
     @_builtins.property
     def value(self) -> _common_pb2.Value:
         """The value. Absent for a delete, and in a listing without `with_values`."""
@@ -158,10 +161,11 @@ class Version(_message.Message):
         node_bound: _builtins.bool = ...,
         rank: _builtins.bytes = ...,
         flags: _builtins.int = ...,
+        written_by: _builtins.str = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "replaced_by", b"replaced_by", "value", b"value"]  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "clock", b"clock", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "flags", b"flags", "is_delete", b"is_delete", "key", b"key", "node_bound", b"node_bound", "rank", b"rank", "replaced_by", b"replaced_by", "state", b"state", "value", b"value"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["author", b"author", "clock", b"clock", "dot", b"dot", "end_time", b"end_time", "expire_time", b"expire_time", "flags", b"flags", "is_delete", b"is_delete", "key", b"key", "node_bound", b"node_bound", "rank", b"rank", "replaced_by", b"replaced_by", "state", b"state", "value", b"value", "written_by", b"written_by"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

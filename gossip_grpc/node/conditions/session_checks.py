@@ -1,0 +1,70 @@
+"""Ends the Consul sessions whose health checks fail. core/conditions/checked_owners.py has the rules."""
+
+import asyncio
+from contextlib import suppress
+
+from gossip_grpc.core.conditions.checked_owners import CheckedOwners
+from gossip_grpc.core.conditions.owners import decode_terms
+from gossip_grpc.errors import ProtocolError
+from gossip_grpc.gen.gossip.v1.peer_pb2 import DecideRequest, OwnerCall
+from gossip_grpc.node.conditions.forwarding import ConditionalWrites
+from gossip_grpc.node.conditions.session_names import scan_owners
+from gossip_grpc.node.discovery.folding import CRITICAL
+from gossip_grpc.node.discovery.registry import Registry
+from gossip_grpc.node.server.running_node import RunningNode
+
+SCAN_INTERVAL, FIRST_SCANS = 10.0, 3
+"""Seconds between two searches for this node's sessions, and how many are made in sync although none was found.
+
+The first one waits as long, so that the services file has been read.
+"""
+
+RETRY_DELAY = 1.0
+
+
+class SessionChecks:
+    """Follows the checks of one node. Start `run` in the background."""
+
+    def __init__(self, node: RunningNode, registry: Registry, writes: ConditionalWrites) -> None:
+        self.owners = CheckedOwners(self.is_failing)
+        self._node = node
+        self._registry = registry
+        self._writes = writes
+        self._has_failed = asyncio.Event()
+        registry.on_checks_change.append(self._review_checks)
+
+    def is_failing(self, check_id: str) -> bool:
+        """Whether a check is critical, or is no longer registered."""
+        check = self._registry.state.table.checks.get(check_id)
+        return check is None or (check.has_result and check.result.last.status == CRITICAL)
+
+    def _review_checks(self) -> None:
+        if not self._registry.is_closed:
+            self.owners.review_checks()
+        if self.owners.failed:
+            self._has_failed.set()
+
+    async def run(self) -> None:
+        """Release the failed sessions, until the node stops."""
+        node, scans = self._node, 0
+        scan_at = node.driver.now() + SCAN_INTERVAL
+        while True:
+            with suppress(TimeoutError):
+                async with asyncio.timeout(RETRY_DELAY if self.owners.failed else scan_at - node.driver.now()):
+                    await self._has_failed.wait()
+            if node.driver.now() >= scan_at:
+                scan_at = node.driver.now() + SCAN_INTERVAL
+                if node.sync_state.is_in_sync and ((scans := scans + 1) <= FIRST_SCANS or not self.owners.is_empty):
+                    await self._scan_store()
+            with suppress(ProtocolError):
+                for name in sorted(self.owners.failed):
+                    await self._writes.decide(DecideRequest(owner=OwnerCall(action="RELEASE", name=name)), None)
+                    self.owners.failed.discard(name)
+            self._has_failed.clear()
+
+    async def _scan_store(self) -> None:
+        stored = {}
+        async for name, hold in scan_owners(self._node.engine):
+            if (terms := decode_terms(hold.value)).checks and terms.node == self._node.config.node_id:
+                stored[name] = terms.checks
+        self.owners.replace_stored(stored)
