@@ -20,6 +20,7 @@ from gossip_grpc.lab.sim.conditions.workload import ConditionsWorkload
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.scenario import (
     ANY,
+    CATALOG_VERBS,
     CLIENT_VERBS,
     CONDITION_VERBS,
     COPY_VERBS,
@@ -37,6 +38,7 @@ from gossip_grpc.lab.sim.schedule import format_action
 from gossip_grpc.lab.sim.sessions import SessionClients
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.lab.sim.world import World
+lazy from gossip_grpc.lab.sim.catalog.workload import CatalogWorkload
 lazy from gossip_grpc.lab.sim.commits import SimulatedCommits
 lazy from gossip_grpc.lab.sim.copies import workload
 lazy from gossip_grpc.lab.sim.copies.workload import CopiesWorkload
@@ -55,6 +57,7 @@ class Simulation(World):
         checker: the function that a `check` action runs; by default `checkers.check_invariants`.
         copies: the clients that wait for copies, if the schedule has any.
         conditions: the clients that make conditional writes, likewise.
+        catalog: the clients with permanent registrations, likewise.
     """
 
     def __init__(self, schedule: Schedule, seed: int, *, trace: TraceRecorder | None = None) -> None:
@@ -66,6 +69,9 @@ class Simulation(World):
             self.copies = workload.CopiesWorkload(self, lambda host: self.apply(Action(0.0, "leave", (host.name,))))
         has_conditions = any(action.verb in (*CONDITION_VERBS, HOLD_VERB, SESSION_VERB) for action in schedule.actions)
         self.conditions = ConditionsWorkload(self) if has_conditions else None
+        self.catalog: CatalogWorkload | None = None
+        if self.services is not None and any(action.verb in CATALOG_VERBS for action in schedule.actions):
+            self.catalog = CatalogWorkload(self, self.services)
         for action in schedule.actions:
             self.events.at(action.time, self.apply, action)
         for repeat in schedule.repeats:
@@ -79,6 +85,8 @@ class Simulation(World):
             self._run_client_action(action)
         elif self.services is not None and action.verb in SERVICE_VERBS:
             self.services.apply(action)
+        elif self.catalog is not None and action.verb in CATALOG_VERBS:
+            self.catalog.apply(action)
         elif self.copies is not None and action.verb in COPY_VERBS:
             self.copies.apply(action)
         elif self.conditions is not None and action.verb in (*CONDITION_VERBS, HOLD_VERB, SESSION_VERB):

@@ -14,6 +14,7 @@ from time import process_time
 from gossip_grpc.common.platforms.signals import block_interrupts
 from gossip_grpc.lab.sim import faults
 from gossip_grpc.lab.sim.actions import Simulation
+from gossip_grpc.lab.sim.catalog.generate import generate_catalog
 from gossip_grpc.lab.sim.checkers import check_end, check_invariants
 from gossip_grpc.lab.sim.conditions.generate import generate_conditions
 from gossip_grpc.lab.sim.copies.generate import generate_copies
@@ -31,6 +32,7 @@ WORKLOADS: dict[str, Callable[[int], str]] = {
     "copies": generate_copies,
     "reuse": generate_reuse,
     "stops": generate_stops,
+    "catalog": generate_catalog,
     "conditions": generate_conditions,
 }
 """The generators of schedules, by the value of `--workload`."""
@@ -112,7 +114,8 @@ def find_violations(world: Simulation, monitor: WorldMonitor) -> list[str]:
     """All violations in a finished world. The final checks run only if the cluster has converged."""
     at_the_end = check_end if world.has_converged() else check_invariants
     lost = world.conditions.find_violations() if world.conditions is not None and at_the_end is check_end else ()
-    return [*monitor.take_violations(), *at_the_end(world), *lost, *_unreachable_expectations(world)]
+    tables = world.catalog.check.find_violations() if world.catalog is not None and at_the_end is check_end else ()
+    return [*monitor.take_violations(), *at_the_end(world), *lost, *tables, *_unreachable_expectations(world)]
 
 
 @contextmanager

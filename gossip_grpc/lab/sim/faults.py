@@ -49,6 +49,7 @@ from gossip_grpc.core.sync.lease_check import LeaseCheck
 from gossip_grpc.core.writing.writes import Writes
 from gossip_grpc.lab.planting import Patch, apply_patches, patch_attribute
 from gossip_grpc.lab.sim import calls as calls_module
+from gossip_grpc.lab.sim.catalog import faults as catalog_faults
 from gossip_grpc.lab.sim.conditions import faults as condition_faults
 from gossip_grpc.lab.sim.copies import faults as copy_faults
 from gossip_grpc.lab.sim.host import SimulatedHost
@@ -894,6 +895,7 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         *purge_faults.PLANTS,
         *reuse_faults.PLANTS,
         *stop_faults.PLANTS,
+        *catalog_faults.PLANTS,
         *copy_faults.PLANTS,
         *condition_faults.PLANTS,
     )
@@ -905,6 +907,7 @@ WORKLOAD_OF = {
     for workload, plants in (
         ("reuse", reuse_faults.PLANTS),
         ("stops", stop_faults.PLANTS),
+        ("catalog", catalog_faults.PLANTS),
         ("copies", copy_faults.PLANTS),
         ("conditions", condition_faults.PLANTS),
     )

@@ -42,6 +42,9 @@ SERIES_VERBS = ("fill", "batch", "publish")
 SERVICE_VERBS = ("hold", "release", "renew", "deregister", "unhealthy")
 """The actions of the service registry."""
 
+CATALOG_VERBS = ("register", "unregister", "fail", "attach", "announce-restart", "downgrade", "upgrade")
+"""The actions of catalog/workload.py."""
+
 COPY_VERBS = ("write", "write-event", "wait-for-copies", "retire")
 """The actions of copies/workload.py."""
 

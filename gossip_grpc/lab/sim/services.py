@@ -11,6 +11,7 @@ from typing import NamedTuple, Protocol
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Instance
+from gossip_grpc.lab.sim.catalog import last_release
 from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.scenario import Action
@@ -84,6 +85,7 @@ class SimulatedRegistry:
         self.registrations = self.state.registrations
         self.calls: dict[tuple[str, str], HoldCall] = {}
         self.last_served = world.now
+        self.is_last_release = host.level == last_release.LEVEL
         self._world = world
         self._with_ttl: set[str] = set()
         self._is_restored = False
@@ -105,14 +107,19 @@ class SimulatedRegistry:
     def _list_ttls(self) -> set[str]:
         return {held.instance.service for held in self.registrations.instances.values() if TTL_CLAIM in held.claims}
 
-    def _now(self) -> float:
+    @property
+    def now(self) -> float:
+        """The time on the node's monotonic clock."""
         return self.host.monotonic_time(self._world.now)
 
     def restore_when_ready(self) -> None:
         """Restore the instances of the previous run, once."""
         if self.engine.ready and not (self.engine.leaving or self._is_restored):
             self._is_restored = True
-            self.state.restore(self._now())
+            if self.is_last_release:
+                last_release.restore(self.state)
+            else:
+                self.state.restore(self.now)
 
     def after_input(self) -> None:
         """Follow the node's stage, and set the timer."""
@@ -134,7 +141,7 @@ class SimulatedRegistry:
     def _tick(self) -> None:
         self._timer, deadline = math.inf, self.state.deadline()
         if self.host.to_virtual_time(deadline) <= self._world.now:
-            self.state.tick(max(self._now(), deadline))
+            self.state.tick(max(self.now, deadline))
         self._world.pump(self.host)
 
     def apply(self, action: Action) -> bool:
@@ -144,7 +151,7 @@ class SimulatedRegistry:
             ProtocolError: the node rejects the action.
         """
         service, *args = action.args
-        instance, now = Instance(service=service, address=_ADDRESS, port=_PORT, health=instances.HEALTHY), self._now()
+        instance, now = Instance(service=service, address=_ADDRESS, port=_PORT, health=instances.HEALTHY), self.now
         key = instances.key_of(instance, self.host.name)
         if action.verb == "hold":
             worker, is_draining = args
@@ -171,7 +178,7 @@ class SimulatedRegistry:
 
     def apply_write[T](self, work: Callable[[float], T]) -> T:
         """Write to the engine."""
-        result = work(self._now())
+        result = work(self.now)
         for observe in self._world.after_registry_write:
             observe(self.host, self._world.now)
         return result

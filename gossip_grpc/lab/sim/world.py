@@ -27,7 +27,7 @@ from gossip_grpc.lab.sim.events import EventQueue
 from gossip_grpc.lab.sim.history import ACKNOWLEDGED, DOWN, PAUSED, ClientHistory, ClientWrite, SessionResponse
 from gossip_grpc.lab.sim.host import NO_DEADLINE, SimulatedHost, address_of
 from gossip_grpc.lab.sim.links import SimulatedNetwork
-from gossip_grpc.lab.sim.scenario import SERVICE_VERBS, ClusterSpec, Schedule, StartMode
+from gossip_grpc.lab.sim.scenario import CATALOG_VERBS, SERVICE_VERBS, ClusterSpec, Schedule, StartMode
 from gossip_grpc.lab.sim.services import SimulatedServices
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats
@@ -121,7 +121,7 @@ class World:
         self.services: SimulatedServices | None = None
         for spec in schedule.clusters:
             self._build_cluster(spec)
-        has_services = any(action.verb in SERVICE_VERBS for action in schedule.actions)
+        has_services = any(action.verb in (*SERVICE_VERBS, *CATALOG_VERBS) for action in schedule.actions)
         if has_services:
             self.services = SimulatedServices(self)
         self._sample_at(1)

@@ -25,6 +25,9 @@ CRITICAL = discovery_pb2.CHECK_STATUS_CRITICAL
 
 MAINTENANCE_KIND = "maintenance"
 
+CHECK_ID_PREFIX = "service:"
+"""Begins the default ID of a registration's check."""
+
 MAX_REGISTRATIONS_BYTES = 1 << 20
 """The `registrations` of one instance in a listing."""
 
@@ -102,7 +105,9 @@ def apply_checks(instance: Instance, own: Sequence[CheckResult], of_machine: Seq
             return
         output = worst.output.strip() or ("the check warns" if serves else "the check is critical")
         is_only_check = len(own) == 1 and worst is checks[0]
-        instance.cause = as_cause(output if is_only_check else f"{worst.name or worst.id}: {output}")
+        has_own_id = not worst.id.startswith(CHECK_ID_PREFIX)
+        name = worst.name or (worst.id if has_own_id else f"{worst.kind} check")
+        instance.cause = as_cause(output if is_only_check else f"{name}: {output}")
         instance.has_warning = serves
 
 

@@ -30,9 +30,6 @@ from gossip_grpc.node.discovery.maintenance import Orders
 from gossip_grpc.node.discovery.merge import NodeRecord, is_leftover, merge_records
 from gossip_grpc.node.discovery.networks import is_same_machine, is_within_reach
 
-CHECK_ID_PREFIX = "service:"
-"""Begins the default ID of a registration's check."""
-
 _AFTER_NODES = "/~"
 """Turns an endpoint into a cursor. Release 0.13.0 can continue a listing from it."""
 
@@ -138,7 +135,7 @@ def merge_workers(catalog: _Source, workers: list[ClaimedEntry]) -> Listed:
     name, checks = instances.id_of(instance), []
     if best.is_checked and instance.health != instances.DRAINING:
         status = folding.PASSING if instance.health == instances.HEALTHY else folding.CRITICAL
-        checks.append(CheckResult(id=CHECK_ID_PREFIX + name, status=status, output=instance.cause))
+        checks.append(CheckResult(id=folding.CHECK_ID_PREFIX + name, status=status, output=instance.cause))
     return Listed(name, best, instance, checks)
 
 

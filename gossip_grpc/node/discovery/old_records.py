@@ -19,9 +19,9 @@ from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.check_plans import MAX_REPLICATED_CHECK_BYTES, parse_target, without_credentials
 from gossip_grpc.node.discovery.entries import ClaimedEntry, Entry
 from gossip_grpc.node.discovery.fences import stamp_of
+from gossip_grpc.node.discovery.folding import CHECK_ID_PREFIX
 from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.labels import check_metadata
-from gossip_grpc.node.discovery.listing import CHECK_ID_PREFIX
 from gossip_grpc.node.discovery.merge import TTL_HOLDER, UNNAMED_HOLDER
 from gossip_grpc.node.discovery.presence import first_incarnation_of
 from gossip_grpc.node.discovery.probes import REMOTE_CALLER

@@ -20,8 +20,7 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, CheckResult, Instance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.check_plans import kind_of, seconds_of
-from gossip_grpc.node.discovery.folding import CRITICAL, MAINTENANCE_KIND
-from gossip_grpc.node.discovery.listing import CHECK_ID_PREFIX
+from gossip_grpc.node.discovery.folding import CHECK_ID_PREFIX, CRITICAL, MAINTENANCE_KIND
 from gossip_grpc.node.discovery.pacing import PacedResult
 from gossip_grpc.node.discovery.probes import MAX_OUTPUT_LENGTH
 

@@ -15,8 +15,7 @@ from gossip_grpc.node.discovery import instances, old_records, rows
 from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.downtime import bound_downtime
 from gossip_grpc.node.discovery.entries import ClaimedEntry
-from gossip_grpc.node.discovery.folding import CRITICAL, MAINTENANCE_KIND, NO_RESULT, PASSING
-from gossip_grpc.node.discovery.listing import CHECK_ID_PREFIX
+from gossip_grpc.node.discovery.folding import CHECK_ID_PREFIX, CRITICAL, MAINTENANCE_KIND, NO_RESULT, PASSING
 from gossip_grpc.node.discovery.probes import Result
 from gossip_grpc.node.discovery.rows import Row
 from gossip_grpc.node.discovery.table import Table

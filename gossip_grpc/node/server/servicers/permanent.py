@@ -7,6 +7,7 @@ from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from typing import Any
 
+from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.errors import LocalError, NotFoundError
 from gossip_grpc.gen.gossip.v1 import common_pb2
@@ -133,7 +134,7 @@ class PermanentCalls:
         listed = (one for each in folded for one in each.registrations if one.id == registration_id)
         found = next((one.instance for one in listed if one.instance.node_id.lower() == node_id.lower()), None)
         if found is None:
-            found = Instance(node_id=node_id)
+            found = Instance(node_id=node_id, weight=DEFAULT_WEIGHT)
             found.MergeFrom(definition)
         return found
 

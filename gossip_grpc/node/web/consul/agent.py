@@ -66,11 +66,8 @@ async def register_check(request: ConsulRequest) -> Result:
 
 
 async def deregister_check(request: ConsulRequest) -> Result:
-    """An unknown check is no error, as in the Consul against which we test."""
-    request.registry.state.table.check_writable(is_urgent=True)
-    if (check := request.registry.state.table.checks.get(request.name)) is not None:
-        _authorize(request, request.registry.state.table.row_of(check).instance.service)
-        await _calls(request).remove_check(check, request.caller)
+    check = _find_check(request)
+    await _calls(request).remove_check(check, request.caller)
     return Result()
 
 
@@ -117,17 +114,22 @@ def _report(request: ConsulRequest, outcome: CheckOutcome) -> Result:
     table = request.registry.state.table
     if outcome.status == folding.NO_RESULT:
         raise LocalError("Status is missing; report passing, warning or critical", field="Status")
-    table.check_writable(is_urgent=True)
-    check: OwnCheck | None = table.checks.get(request.name)
-    if check is None:
-        raise NotFoundError(
-            f"Unknown check ID {request.name[:300]!r}; {agent_reads.name_other_nodes(request, is_check=True)}"
-        )
-    _authorize(request, table.row_of(check).instance.service)
+    check = _find_check(request)
     if not check.heartbeat:
         raise LocalError(f"the check {check.id!r} has no TTL, so it takes no reports")
     request.registry.step(partial(table.on_heartbeat, check, outcome))
     return Result()
+
+
+def _find_check(request: ConsulRequest) -> OwnCheck:
+    """Return the check in the path, if the caller may change it."""
+    table = request.registry.state.table
+    table.check_writable(is_urgent=True)
+    if (check := table.checks.get(request.name)) is None:
+        hint = agent_reads.name_other_nodes(request, is_check=True)
+        raise NotFoundError(f"Unknown check ID {request.name[:300]!r}; {hint}")
+    _authorize(request, table.row_of(check).instance.service)
+    return check
 
 
 def _authorize(request: ConsulRequest, service: str) -> None:

@@ -4,6 +4,8 @@ from collections.abc import Iterator
 from copy import copy
 from http import HTTPStatus
 
+from xxhash import xxh3_64_hexdigest
+
 from gossip_grpc.common.instance_lists import find_weight_unit
 from gossip_grpc.errors import NotFoundError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
@@ -38,7 +40,8 @@ def query_services(request: ConsulRequest) -> Query:
 
 def query_service(request: ConsulRequest) -> Query:
     async def read() -> Result:
-        return build_list_result(request, _describe_service(find_registration(request, request.name)))
+        service = _describe_service(find_registration(request, request.name))
+        return build_list_result(request, service | {"ContentHash": xxh3_64_hexdigest(repr(service).encode())})
 
     return Query(read)
 

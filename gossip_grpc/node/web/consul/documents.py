@@ -120,6 +120,7 @@ def describe_check(node: str, check: CheckResult, registration: Registration | N
         "ServiceName": instance.service,
         "ServiceTags": list(instance.tags),
         "Type": _TYPES.get(check.kind, check.kind),
+        "Definition": {},
     }
 
 
@@ -155,7 +156,9 @@ def describe_checks(registration: Registration, machine: Machine) -> list[Docume
 def flatten(node: Document, service: Document) -> Document:
     """Return an entry of `catalog/service`, which has the fields of both under other names."""
     renamed = {"ServiceName" if name == "Service" else f"Service{name}": value for name, value in service.items()}
-    return {"NodeMeta" if name == "Meta" else name: value for name, value in node.items()} | renamed
+    return (
+        {"NodeMeta" if name == "Meta" else name: value for name, value in node.items()} | {"ServiceKind": ""} | renamed
+    )
 
 
 SHAPES: dict[str, Document] = {

@@ -2,6 +2,7 @@
 
 import asyncio
 from pathlib import Path
+from unittest.mock import ANY
 
 import pytest
 
@@ -36,7 +37,7 @@ async def test_a_definition_comes_back_in_every_listing(node: Node) -> None:
     assert (await get(node, "catalog/services")).document == {"web": ["rule=Host(`a`)", "v2"]}
     assert (await get(node, "catalog/nodes")).document == [entry["Node"]]
     assert (await get(node, "agent/services")).document == {"web-1": entry["Service"]}
-    assert (await get(node, "agent/service/web-1")).document == entry["Service"]
+    assert (await get(node, "agent/service/web-1")).document == entry["Service"] | {"ContentHash": ANY}
     assert (await get(node, "agent/checks")).document == {"beat": own}
     found = (await get(node, "catalog/node/a")).document
     assert (found["Node"], list(found["Services"]), found["Services"]["web-1"]) == (

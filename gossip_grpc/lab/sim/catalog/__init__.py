@@ -1,0 +1,1 @@
+"""Schedules, checks and planted faults for permanent registrations."""

@@ -1,0 +1,187 @@
+"""Plays the clients and the instances of permanent registrations, on the registries of `services.py`.
+
+A heartbeat goes straight to the node of its registration, which is what forwarding amounts to.
+"""
+
+from contextlib import suppress
+
+from gossip_grpc.core.model.records import CURRENT_LEVEL
+from gossip_grpc.errors import ProtocolError
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
+from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
+from gossip_grpc.lab.sim.catalog import last_release, truth
+from gossip_grpc.lab.sim.catalog.checks import CatalogCheck
+from gossip_grpc.lab.sim.catalog.truth import Name, Outage, Registered, Truth
+from gossip_grpc.lab.sim.host import SimulatedHost
+from gossip_grpc.lab.sim.scenario import Action
+from gossip_grpc.lab.sim.services import SimulatedRegistry, SimulatedServices
+from gossip_grpc.lab.sim.world import World
+from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery.folding import CRITICAL, PASSING
+from gossip_grpc.node.discovery.probes import Result
+from gossip_grpc.node.discovery.rows import OwnCheck
+from gossip_grpc.node.discovery.table import keep_maintenance
+from gossip_grpc.process.config import addresses
+
+_STEP = 1.0
+"""Seconds between two looks at the probes, the heartbeats and the lists."""
+
+
+class CatalogWorkload:
+    """Executes the actions of `CATALOG_VERBS`, and records them for its `check`."""
+
+    def __init__(self, world: World, services: SimulatedServices) -> None:
+        self.truth = Truth()
+        self.check = CatalogCheck(world, services, self.truth)
+        self._world = world
+        self._services = services
+        self._serving: dict[str, SimulatedRegistry | None] = {}
+        self._announced: set[SimulatedRegistry] = set()
+        self._due: dict[OwnCheck, float] = {}
+        world.after_input.append(self._follow_process)
+        world.events.at(_STEP / 2, self._step)
+
+    def apply(self, action: Action) -> None:
+        """Execute an action. A client's action needs a node that serves."""
+        world, node = self._world, action.nodes[0]
+        if action.verb == "fail":
+            self.truth.failed_at.setdefault(Name(node, *action.args).process, world.now)
+        elif action.verb in ("downgrade", "upgrade"):
+            world.hosts[node].level = CURRENT_LEVEL if action.verb == "upgrade" else last_release.LEVEL
+        elif (registry := self._services.registries.get(node)) is not None and registry.is_serving:
+            with suppress(ProtocolError):
+                self._call(registry, action)
+            self._commit(registry)
+
+    def _call(self, registry: SimulatedRegistry, action: Action) -> None:
+        if action.verb == "announce-restart":
+            registry.engine.announce_restart()
+            self._announced.add(registry)
+        elif action.verb == "unregister":
+            self._deregister(registry, Name(registry.host.name, *action.args))
+        elif registry.is_last_release:
+            return
+        elif action.verb == "register":
+            self._register(registry, Name(registry.host.name, *action.args[:2]), has_heartbeat=action.args[2])
+        else:  # a worker, whose record has the same key as the old record of a permanent registration
+            is_open = (action.args[0], "worker") in registry.calls
+            registry.apply(action._replace(verb="release" if is_open else "hold", args=(*action.args, "worker", False)))
+
+    def _register(self, registry: SimulatedRegistry, name: Name, *, has_heartbeat: bool) -> None:
+        stored = StoredRegistration(instance=_describe(registry.host, name), has_node_address=name.is_local)
+        check = Check(id=name.id, target="tcp://")
+        if has_heartbeat:
+            check = Check(id=name.id, heartbeat={"seconds": truth.HEARTBEAT_TTL})
+        row = registry.state.table.register(name.id, stored, [StoredCheck(check=check)], keep_maintenance, registry.now)
+        before = self.truth.registered.get(name)
+        is_renewal = before is not None and before.is_certain and not before.is_ending
+        self.truth.registered[name] = Registered(
+            row.stored.stamp, before.replaced_at if is_renewal else self._world.now
+        )
+
+    def _deregister(self, registry: SimulatedRegistry, name: Name) -> None:
+        state, instance, registered = registry.state, _describe(registry.host, name), self.truth.registered
+        if registry.is_last_release:
+            last_release.deregister(state, name.id)
+        else:
+            seen = {
+                one.node_id: one.stored.stamp for one in state.find_permanent(instances.endpoint_of(instance), name.id)
+            }
+            old = {one.node_id for one in state.registrations.list_old_entries(instance, None) if not one.is_copy}
+            state.deregister(instance, None, registry.now)
+            for other, one in registered.items():
+                if other.process == name.process:
+                    one.is_ending |= seen.get(other.node) == one.stamp
+                    one.is_certain &= other.node not in old
+        registered.pop(name, None)
+
+    def _commit(self, registry: SimulatedRegistry) -> None:
+        registry.state.flush(registry.now)
+        if registry.host.disk is not None:  # a row of the table does not change the store's version
+            registry.host.save_store()
+        self._world.pump(registry.host)
+
+    def _step(self) -> None:
+        world = self._world
+        world.events.at(world.now + _STEP, self._step)
+        if not world.network.plain:
+            self.truth.disturbed_at = world.now
+        for host in world.hosts.values():
+            self._follow_process(host)
+            if (registry := self._serving[host.name]) is not None and not registry.is_last_release:
+                self._run_instances(registry)
+        self.check.run()
+
+    def _run_instances(self, registry: SimulatedRegistry) -> None:
+        table, now, has_reported = registry.state.table, self._world.now, False
+        for check in list(table.checks.values()):
+            name = Name.from_id(registry.host.name, check.id)
+            is_running = name.process not in self.truth.failed_at
+            if now < self._due.setdefault(check, now + truth.PROBE_SECONDS) or (check.heartbeat and not is_running):
+                continue
+            self._due[check] = now + (truth.HEARTBEAT_INTERVAL if check.heartbeat else truth.PROBE_INTERVAL)
+            report = table.on_heartbeat if check.heartbeat else table.on_result
+            with suppress(ProtocolError):
+                report(check, Result(PASSING) if is_running else Result(CRITICAL, "refused"), registry.now)
+            has_reported = True
+        if has_reported:
+            self._commit(registry)
+
+    def _follow_process(self, host: SimulatedHost) -> None:
+        """Record when a node stops and begins to serve."""
+        registry = self._services.registries.get(host.name)
+        serving, before = registry if registry and registry.is_serving else None, self._serving.get(host.name)
+        self._serving[host.name], outages = serving, self.truth.outages[host.name]
+        if serving is before:
+            return
+        if before is not None:
+            outages.append(Outage(self._world.now, before in self._announced, is_plain=not before.is_last_release))
+        if serving is not None:
+            serving.state.table.set_address(_address_of(host))
+            if outages:
+                outages[-1].end = self._world.now
+                outages[-1].is_plain &= host.life.from_disk and not (host.life.restored or serving.is_last_release)
+                self._follow_restart(serving, outages[-1])
+
+    def _follow_restart(self, registry: SimulatedRegistry, outage: Outage) -> None:
+        host, registered = registry.host, self.truth.registered
+        own = [name for name in registered if name.node == host.name]
+        if not host.life.from_disk or host.life.restored:
+            for name in own:
+                del registered[name]
+            for row in registry.state.table.rows.values():
+                registered[Name.from_id(host.name, row.id)] = Registered(row.stored.stamp, is_certain=False)
+            for one in registered.values():  # the node may have had the only copy of a fence
+                one.is_certain &= not one.is_ending
+        elif registry.is_last_release:
+            self.check.check_rollback(registry, own)
+            kept = {one.instance.id for one in last_release.list_permanent(registry.state)}
+            for name in own:
+                if name.id not in kept:
+                    del registered[name]
+                else:
+                    registered[name].is_certain &= not registered[name].is_ending
+                    registered[name].stamp = -1
+        elif not outage.is_plain:
+            for name in own:
+                row = registry.state.table.rows.get(name.id)
+                registered[name].stamp = -1 if row is None else row.stored.stamp
+        if outage.end - outage.start > host.spec.reap:  # a fence is dropped with the record of a reaped member
+            for name in registered.keys() & own:
+                registered[name].is_certain &= not registered[name].is_ending
+
+
+def _address_of(host: SimulatedHost) -> str:
+    return addresses.parse(host.address).host
+
+
+def _describe(host: SimulatedHost, name: Name) -> Instance:
+    return Instance(
+        service=name.service,
+        address=_address_of(host) if name.is_local else truth.REMOTE_ADDRESS,
+        port=truth.PORT,
+        id=name.id,
+        tags=[name.role],
+        health=instances.HEALTHY,
+        is_permanent=True,
+    )
