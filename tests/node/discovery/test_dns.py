@@ -21,6 +21,7 @@ from gossip_grpc.node.discovery import dns_cache, dns_port, instances
 from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.dns_messages import DEFAULT_UDP_BYTES, MAX_EDNS_BYTES, empty_response
 from gossip_grpc.node.discovery.dns_zone import DnsZone
+from tests.node.web.consul.calls import put
 from tests.support import nodes
 from tests.support.ports import closed_port, free_ports
 from tests.support.processes import DEADLINE
@@ -420,3 +421,19 @@ async def test_a_port_in_use_is_a_configuration_error(node: Node) -> None:
     (address,) = free_ports(1)
     async with Node(config(dns_listen=address)) as other:
         assert other.dns_address == address
+
+
+@pytest.mark.parametrize(
+    ("name", "kind", "found"),
+    [
+        ("web.service.consul", "A", ["10.0.0.7", "10.0.0.8"]),
+        ("v2.web.service.dc1.consul", "A", ["10.0.0.7"]),
+        ("web.service.dc2.consul", "A", []),
+        ("my_app.service.consul", "A", ["10.0.0.9"]),
+        ("hosted.service.consul", "A", ["db.invalid."]),
+    ],
+)
+async def test_the_names_of_consul_work_too(node, name, kind, found):
+    await node.renew("My_App", 0, address="10.0.0.9")
+    await put(node, "catalog/register", {"Node": "cloud", "Address": "db.invalid", "Service": {"Service": "hosted"}})
+    assert data(await ask(node, query(name, kind))) == found
