@@ -40,7 +40,7 @@ class ScrapeTargets:
             filters = _parse_query(exchange)
             for service in filters["service"] or [""]:
                 instances = self._iter_instances(service, HttpCaller(exchange))
-                found += [_scrape_target(one) async for one in instances if set(filters["tag"]) <= set(one.tags)]
+                found += [_scrape_target(one) async for one in instances if _has_tags(one, filters["tag"])]
             is_awaiting = is_awaiting_members if found else is_awaiting_instances
             if is_awaiting(self._engine, asyncio.get_running_loop().time()):
                 raise NotReadyError("the node has only just synced, so instances may still be registering again")
@@ -58,7 +58,7 @@ class ScrapeTargets:
             if page.returning:
                 raise NotReadyError("the nodes have only just restarted, and some instances are not back yet")
             for instance in page.instances:
-                if not instance.is_foreign:
+                if instance.port and not instance.is_foreign:
                     yield instance
             request.page_token = page.next_page_token
             if not request.page_token:
@@ -73,8 +73,14 @@ def _parse_query(exchange: HttpExchange) -> dict[str, list[str]]:
             raise LocalError(f"invalid query: {parsing.unknown_name_message(name, filters)}", field=name)
         if not (items := parsing.split_list(text)):
             raise LocalError(f"{name} is empty; give it a value, or omit it to select all", field=name)
-        filters[name] += dict.fromkeys(items)
-    return filters
+        filters[name] += [text] if name == "tag" else map(str.lower, items)
+    return {name: list(dict.fromkeys(items)) for name, items in filters.items()}
+
+
+def _has_tags(instance: discovery_pb2.Instance, wanted: list[str]) -> bool:
+    """A text with separators is either one tag, such as `middlewares=auth,gzip`, or a list of tags."""
+    tags = set(instance.tags)
+    return all(text in tags or tags.issuperset(parsing.split_list(text)) for text in wanted)
 
 
 def _scrape_target(instance: discovery_pb2.Instance) -> dict[str, Any]:

@@ -214,6 +214,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
     ) -> discovery_pb2.DiscoveryServiceDeregisterMachineCheckResponse:
         self._registry.state.table.check_writable(is_urgent=True)
         if (check := self._registry.state.table.machine.checks.get(request.id)) is None:
+            await self._permanent.wait_durable()  # an earlier attempt of this call may have removed it
             return discovery_pb2.DiscoveryServiceDeregisterMachineCheckResponse(session=common_pb2.Session())
         await self._permanent.remove_check(check, context)
         session = self._permanent.read_session("")
