@@ -4,6 +4,7 @@ import re
 from collections.abc import Callable
 from typing import Any, NamedTuple
 
+from gossip_grpc.node.web.consul.agent import DEFAULT_REASON
 from tests.consul.agents import AGENTS, THIRD_NODE
 from tests.consul.sequences.differences import ABSENT, ORDER, STATUS, Difference
 from tests.consul.sequences.sides import Snapshot
@@ -114,6 +115,11 @@ RULES = (
         "wording of outputs",
         "The output of a probe or an expiry has the messages of the agent's own libraries.",
         _is_agents_wording,
+    ),
+    Rule(
+        "default reason",
+        "Each has its own text for maintenance without a reason.",
+        lambda found, _: found.field == "Notes" and found.ours == DEFAULT_REASON and "no reason" in str(found.theirs),
     ),
     Rule(
         "outputs in the catalog",
