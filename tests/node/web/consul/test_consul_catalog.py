@@ -231,9 +231,7 @@ async def test_a_node_does_not_leave_with_the_only_registration_of_another_machi
     async with cluster(2) as (a, b):
         await register(b, ID="here")
         await register(b, "db", Address=ELSEWHERE)
-        with pytest.raises(
-            LocalError, match=f"only this node has the permanent registration of db at {ELSEWHERE}:80,"
-        ):
+        with pytest.raises(LocalError, match=f"only this node has the permanent registration of db at {ELSEWHERE}:80,"):
             b.registry.state.require_shared_registrations()
         await register(a, "db", Address=ELSEWHERE)
         await agree(a, b)
