@@ -7,7 +7,8 @@ from gossip_grpc.core.conditions.changes import Change, Outcome, find_seen_write
 from gossip_grpc.core.conditions.steps import KeyStep
 from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import Reason
-from tests.core.conditions.scenarios import SITE, act, play
+from gossip_grpc.lab.sim.history import ACKNOWLEDGED
+from tests.core.conditions.scenarios import SITE, act, finish, play
 from tests.core.conditions.sessions import create, list_holders, lock, read, run
 
 
@@ -141,3 +142,9 @@ def test_writes_that_would_not_replicate_together_are_rejected(world):
 )
 def test_only_steps_that_cannot_take_effect_twice_go_to_a_second_member(given, may_be_repeated):
     assert Change([], [], [], steps=tuple(given)).may_be_repeated is may_be_repeated
+
+
+def test_forwarded_writes_of_one_root_are_ordered_and_name_the_called_node():
+    world = play(f"{SITE}; at 1s update n2 list; at 2s update n3 list; at 3s update n2 list", 1.0)
+    assert finish(world, 6.0) == [ACKNOWLEDGED] * 3
+    assert {host.store.registers.get("list").lineage.writer for host in world.live_hosts()} == {"n2"}
