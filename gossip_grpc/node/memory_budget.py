@@ -36,6 +36,9 @@ FULL_CACHE_BYTES = 320 << 20
 MEASURE_INTERVAL = 0.1
 """The fewest seconds between two measurements of the process."""
 
+SWEEP_INTERVAL = 60.0
+"""Seconds between two sweeps of the caches that cannot tell when a record is gone."""
+
 OWNER_FACTOR = 4
 """How much more than one client all clients of a token or host may hold, since a client chooses its own name."""
 
@@ -114,6 +117,7 @@ class MemoryBudget:
         held: the bytes of each use.
         gauges: return the bytes of things that are bounded by their own part of `division`, such as connections.
         caches: called with the fraction of its full size that each cache may have.
+        sweeps: each empties such a cache, which would otherwise keep deleted values in an idle node.
         on_resize: called after the process's memory limit has changed.
     """
 
@@ -125,8 +129,9 @@ class MemoryBudget:
         self.held = open_account()
         self.gauges: list[Callable[[], int]] = []
         self.caches: list[Callable[[float], None]] = []
+        self.sweeps: list[Callable[[], None]] = []
         self.on_resize: list[Callable[[], None]] = []
-        self.measure_at = 0.0
+        self.measure_at = self._sweep_at = 0.0
         self._max_data_bytes = max_data_bytes
         self._gauged = 0
 
@@ -178,6 +183,13 @@ class MemoryBudget:
         fraction = min(max(self.capacity - self.used, self.capacity / 8) / FULL_CACHE_BYTES, 1.0)
         for scale in self.caches:
             scale(fraction)
+
+    def sweep_caches(self, now: float) -> None:
+        """Run the sweeps, if they are due."""
+        if now >= self._sweep_at:
+            self._sweep_at = now + SWEEP_INTERVAL
+            for sweep in self.sweeps:
+                sweep()
 
     def follow_limit(self, now: float) -> None:
         """Divide the memory again if the process's limit has changed, as when its container is resized."""

@@ -62,6 +62,7 @@ class ResponseBudget:
         self.used = self.encoded_bytes = 0
         self._memory = memory or MemoryBudget()
         self._memory.caches.append(self._scale_encodings)
+        self._memory.sweeps.append(self._clear_encodings)
         self._max_encoded_bytes = MAX_ENCODED_BYTES
         self.unread: dict[Reservation, float] = {}  # since when, oldest first
         self.sharers: dict[int, dict[Reservation, None]] = {}  # by the identity of their bytes; the first one pays
@@ -109,6 +110,10 @@ class ResponseBudget:
             self.encoded_bytes += len(data)
             self._trim_encodings()
         return data
+
+    def _clear_encodings(self) -> None:
+        self._encodings.clear()
+        self.encoded_bytes = 0
 
     def _scale_encodings(self, fraction: float) -> None:
         self._max_encoded_bytes = int(fraction * MAX_ENCODED_BYTES)

@@ -154,9 +154,13 @@ class RunningNode:
         budget.caches += [self._scale_buffers, *(log.scale for log in self.watchers.logs)]
         kept_calls.max_bytes = min(int(KEPT_SHARE * budget.division.calls), MAX_UNREAD_BYTES)
         budget.on_resize.append(self._on_resize)
+        budget.sweeps += [self._expire_broadcasts, *(log.responses.clear for log in self.watchers.logs)]
         self.vitals.on_loop_lag.append(lambda _: budget.follow_limit(time.monotonic()))
-        self.vitals.on_loop_lag.append(lambda _: self.engine.broadcast.expire_cache(self.driver.now()))
-        self.vitals.on_loop_lag.append(lambda _: self.driver.stamps.expire(RECENT_TTL))
+        self.vitals.on_loop_lag.append(lambda _: budget.sweep_caches(time.monotonic()))
+
+    def _expire_broadcasts(self) -> None:
+        self.engine.broadcast.expire_cache(self.driver.now())
+        self.driver.stamps.expire(RECENT_TTL)
 
     def _scale_buffers(self, fraction: float) -> None:
         self.engine.broadcast.scale_cache(fraction)

@@ -61,6 +61,11 @@ class EncodedKeyCache:
         self._max_bytes = int(fraction * MAX_CACHE_BYTES)
         self._trim()
 
+    def clear(self) -> None:
+        """Drop all messages."""
+        self._messages.clear()
+        self.memory_bytes = 0
+
     def _trim(self) -> None:
         while self.memory_bytes > self._max_bytes:
             self.memory_bytes -= self._messages.popitem(last=False)[1].size

@@ -71,6 +71,10 @@ class ResponseCache:
         self.max_bytes = MAX_SHARED_BYTES
         self._responses: dict[str, Any] = {}
 
+    def clear(self) -> None:
+        """Drop all responses."""
+        self._responses, self.size = {}, 0
+
     def get_or_build[T: Keyed, R](self, entry: LogEntry[T], token: str, build: Callable[[LogEntry[T], str], R]) -> R:
         """Return the response for an entry. The resume token identifies both the entry and the request."""
         response: R | None = self._responses.get(token)
@@ -79,7 +83,7 @@ class ResponseCache:
             if token:
                 size = entry.size - ENTRY_OVERHEAD_BYTES  # a response copies the key and the values, and not the record
                 if len(self._responses) >= MAX_SHARED_RESPONSES or self.size + size > self.max_bytes:
-                    self._responses, self.size = {}, 0
+                    self.clear()
                 self._responses[token] = response
                 self.size += size
         return response
@@ -159,7 +163,8 @@ class WatchLog[T: Keyed]:
     def clear(self) -> None:
         """Discard all entries. This invalidates earlier tokens, so every watcher needs a new snapshot."""
         self._entries = {}
-        self.size, self.responses = 0, ResponseCache()
+        self.size = 0
+        self.responses.clear()
         self.number += 1
         for feed in self.feeds:
             feed.restart(self.number)

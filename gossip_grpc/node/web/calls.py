@@ -57,8 +57,8 @@ MAX_BODY_BYTES = 2 * MAX_DATA_REQUEST_BYTES
 JSON_COPIES = 8
 """The multiple of its size that a large JSON body takes. Python keeps text in up to four bytes for each character."""
 
-STREAM_TASK_BYTES = 12 << 10
-"""The memory of the two further tasks of a call that ends when its client disconnects."""
+SLEEPING_CALL_BYTES, STREAM_TASK_BYTES = 6 << 10, 20 << 10
+"""The memory of a long call without its connection, and that of the two further tasks of a stream."""
 
 ABANDONED_AFTER = 1.0
 """Seconds in the queue after which a call is dropped if its client has closed the connection. Some clients close their
@@ -171,7 +171,7 @@ class JsonCalls:
         """
         client = client_of(HttpCaller(exchange))
         if (call := self._requests.get(exchange)) is not None:
-            call.start_waiting(_estimate_call(exchange) + size)
+            call.start_waiting(SLEEPING_CALL_BYTES + REQUEST_COPIES * exchange.head_bytes + size)
         if not self._long_calls.try_acquire(client):
             raise LimitError(
                 f"the node already has {self._long_calls.used:,} streams and waiting calls on its HTTP port, and "

@@ -391,7 +391,7 @@ class _NodeCollector:
         parts = list(self._node.memory.by_part().items())
         yield _gauge("gossip_memory_bytes", "Estimated memory of the process, by part.", parts, "part")
         yield _gauge("gossip_records_limit", "The setting max_records.", self._node.limits.max_records)
-        text = "The smallest max_data_bytes of the running members."
+        text = "The setting max_data_bytes, or its default, which follows the memory limit."
         yield _gauge("gossip_data_memory_limit_bytes", text, self._node.engine.writes.capacity.data_limit)
         yield _gauge("gossip_tombstones_blocked", "Tombstones kept only for an unresponsive node.", store.purge_blocked)
         yield _counter("gossip_records_expired", "Values that have expired.", stats.expired)

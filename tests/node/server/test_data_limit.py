@@ -8,6 +8,7 @@ import pytest
 from gossip_grpc import Node, ResourceExhaustedError
 from gossip_grpc.common.platforms.process_data import MemoryLimits, read_cgroup_limits
 from gossip_grpc.core.replica.capacity import ProcessMemory
+from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import UnavailableError
 from gossip_grpc.node.bare_node import BareNode
 from gossip_grpc.node.memory_budget import NODE_BYTES
@@ -84,6 +85,29 @@ async def test_a_node_below_the_clusters_data_refuses_to_join_and_says_why():
         assert small.engine.store.usage.memory_bytes < 4 * LIMIT
         await large.kv.put("more", "v")
         await until(lambda: large.engine.view.membership.count_peers()[0] == 0)
+
+
+async def test_a_member_whose_data_was_replaced_starts_with_room_for_one_copy(tmp_path, monkeypatch):
+    settings, value, sizes = {"max_data_bytes": 8 * LIMIT, "tombstone_retention": 1}, bytes(100_000), []
+    async with Node(config("a", **settings)) as a:
+        away = config("b", a, data_dir=str(tmp_path), **settings)
+        async with Node(away) as b:
+            await a.kv.put_many({f"old/{number}": value for number in range(75)})
+            await settle(a, b)
+        await a.kv.apply(delete=[f"old/{number}" for number in range(75)])
+        await a.kv.put_many({f"new/{number}": value for number in range(75)})
+        await until(lambda: not a.engine.store.tombstone_count)
+        merge = Store.merge
+
+        def merge_and_measure(store, *arguments, **options):
+            sizes.append(store.usage.memory_bytes)
+            return merge(store, *arguments, **options)
+
+        monkeypatch.setattr(Store, "merge", merge_and_measure)
+        async with Node(away) as b:
+            await b.wait_ready()
+            await settle(a, b)
+    assert 8 * LIMIT < max(sizes) < 10 * LIMIT
 
 
 async def test_a_node_follows_its_resized_container(monkeypatch):

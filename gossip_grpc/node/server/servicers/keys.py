@@ -49,6 +49,7 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
         self._encoded_keys = EncodedKeyCache()
         node.memory.add_part("listings", lambda: self._encoded_keys.memory_bytes)
         node.budget.caches.append(self._encoded_keys.scale)
+        node.budget.sweeps.append(self._encoded_keys.clear)
 
     async def Get(self, request: kv_pb2.KeyValueServiceGetRequest, context: Any) -> kv_pb2.KeyValueServiceGetResponse:
         if request.linearizable:

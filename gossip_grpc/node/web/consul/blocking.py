@@ -31,7 +31,7 @@ disagree behind a load balancer."""
 MIN_PAUSE, MAX_PAUSE = 0.05, 0.75
 """Seconds before the next read, after a change that has left the result as it was."""
 
-GROUP_BYTES = 8 << 10
+GROUP_BYTES = 6 << 10
 """The memory of a group and its task, besides that of its queries."""
 
 MAX_WRITES_PER_STEP = 1_024
