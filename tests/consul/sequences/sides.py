@@ -73,6 +73,7 @@ class Side:
             case Call():
                 return self._call(step)
             case Restart():
+                self._repeat_heartbeats(step.agent)
                 self._cluster.restart(step.agent, step.stop)
             case ExpireCheck():
                 return self._expire_check(step)
@@ -111,6 +112,13 @@ class Side:
             and _project(services, service_fields) == _project(listed_services, service_fields)
             and _project(checks, check_fields) == _project(listed_checks, check_fields)
         )
+
+    def _repeat_heartbeats(self, agent: str) -> None:
+        """Consul forgets a TTL check's initial state in a restart. A node keeps it, as docs/consul.md says."""
+        for name, check in self._cluster.call(agent, "GET", "agent/checks").body.items():
+            if check["Type"] == "ttl" and name != BRIEF_CHECK:
+                update = {field: check[field] for field in ("Status", "Output")}
+                self._cluster.call(agent, "PUT", f"agent/check/update/{name}", update)
 
     def _call(self, step: Call) -> Response:
         texts = step.path, "" if step.body is None else json.dumps(step.body)

@@ -32,3 +32,10 @@ def test_a_member_that_goes_down_is_reported_and_its_values_stay_stored():
     assert (store.registers.get(key), store.registers.list_stored(RESERVED_PREFIX)) == (None, [key])
     store.leases.set_down("b", 3.0, down=False)
     assert seen == [("b", 1.0, False), ("b", 2.0, True), ("b", 3.0, False)]
+
+
+def test_reserved_keys_that_are_merged_in_bulk_are_reported():
+    store, seen, keys = Store(A), [], [f"{RESERVED_PREFIX}external/{number:03}" for number in range(100)]
+    store.registers.on_reserved_change = seen.append
+    store.merge([register(key, "value", B, sequence) for sequence, key in enumerate([*keys, "plain"], 1)], 0.0)
+    assert seen == keys

@@ -203,3 +203,15 @@ async def test_its_deregistration_is_on_disk_when_it_is_acknowledged(tmp_path):
     async with Node(config(data_dir=str(tmp_path / "crashed"))) as node:
         await node.wait_ready()
         assert await list_health(node) == []
+
+
+async def test_a_changed_check_is_on_disk_when_it_is_acknowledged(tmp_path):
+    async with Node(config(data_dir=str(tmp_path / "running"))) as node:
+        await node.wait_ready()
+        for seconds in (3600, 2):  # other nodes do not see this change
+            await node.register_permanently("db", 1, **HOST, heartbeat=seconds)
+        copy_running_directory(tmp_path / "running", tmp_path / "crashed")
+    async with Node(config(data_dir=str(tmp_path / "crashed"))) as node:
+        await node.wait_ready()
+        assert await node.heartbeat("db", 1, **HOST)
+        await seen(node, "db", lambda found: [one.cause for one in found] == ["no heartbeat for 2 s"])
