@@ -54,6 +54,7 @@ class RecordWriter:
         self.may_reuse_clocks = False
         self._engine = engine
         self._store = engine.store
+        self._stored_clock = engine.store.clock.time  # a skip from wall time would make later writes elsewhere lose
         self._catalog = catalog
         self._driver = driver
 
@@ -79,7 +80,7 @@ class RecordWriter:
         """
         store, writes = self._store, self._engine.writes
         if self.may_reuse_clocks and not self._engine.sync_state.has_synced:
-            store.clock.witness(store.clock.time + UNSAVED_TICKS)
+            store.clock.witness(self._stored_clock + UNSAVED_TICKS)
         self.may_reuse_clocks = False
         record = store.get(Kind.REGISTER, key)
         stored = None if record is None or record.is_released else value_of(record)
