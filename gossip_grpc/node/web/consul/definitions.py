@@ -16,7 +16,7 @@ from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
 from gossip_grpc.node.discovery import folding, instances, labels
 from gossip_grpc.node.discovery.check_plans import without_credentials
 from gossip_grpc.node.server.servicers.permanent import check_reachable
-from gossip_grpc.node.web.consul.documents import STATUSES
+from gossip_grpc.node.web.consul.documents import STATUSES, name_check
 from gossip_grpc.node.web.consul.requests import parse_seconds, unsupported_error
 from gossip_grpc.node.wire.common import encode_duration
 
@@ -113,7 +113,10 @@ def parse_registration(body: bytes, caller_address: str | None) -> tuple[StoredR
     """
     service = parse_body(body, ("Name", *SERVICE_FIELDS, "Check", "Checks"))
     checks = [_convert_check(Fields(one, _CHECK_FIELDS, "Check.")) for one in list_checks(service)]
-    return convert_service(service, "Name", caller_address), checks
+    stored = convert_service(service, "Name", caller_address)
+    for check in checks:
+        check.name = check.name or name_check(stored.instance.service)
+    return stored, checks
 
 
 def parse_separate_check(body: bytes) -> tuple[str, Check]:

@@ -106,13 +106,18 @@ def describe_service(registration: Registration, unit: int) -> Document:
     } | ({"TaggedAddresses": dict(sorted(tagged.items()))} if tagged else {})
 
 
+def name_check(service: str) -> str:
+    """Return the default name of a service's check."""
+    return f"Service '{service}' check"
+
+
 def describe_check(node: str, check: CheckResult, registration: Registration | None = None) -> Document:
     """Describe a check of a registration, or without one of the machine."""
     instance = Instance() if registration is None else registration.instance
     return {
         "Node": node,
         "CheckID": check.id,
-        "Name": check.name or (check.id if registration is None else f"Service '{instance.service}' check"),
+        "Name": check.name or (check.id if registration is None else name_check(instance.service)),
         "Status": status_of(check),
         "Notes": check.notes,
         "Output": check.output,
