@@ -422,6 +422,7 @@ def test_each_alert_is_played_and_has_a_section_in_the_runbook() -> None:
         "GossipClusterDown",
         "GossipNodesDown",
         "GossipClusterSplit",
+        "GossipVotersDown",
         "GossipDiskFailing",
         "GossipCertificateExpires",  # on its last day
     }

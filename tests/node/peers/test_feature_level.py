@@ -3,7 +3,7 @@
 import pytest
 
 from gossip_grpc.core.model.records import Member
-from gossip_grpc.core.model.version_marks import write_marks
+from gossip_grpc.core.model.version_marks import read_marks, write_marks
 from gossip_grpc.core.replica.feature_level import CURRENT_LEVEL, cluster_level, level_of, require_current_level
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.errors import LocalError, Reason, RemoteError
@@ -50,6 +50,11 @@ def test_a_new_feature_names_the_member_to_upgrade_until_that_is_upgraded():
 
 def test_the_marks_restore_the_fields_that_the_last_release_drops():
     assert decode_member(peer_pb2.MemberRecord(incarnation=1, peer_address="a:1", version=write_marks(FULL))) == FULL
+
+
+def test_the_disk_keeps_unknown_fields_among_the_marks():
+    later = FULL._replace(unknown_fields=b"\xa0\x06\x01")
+    assert read_marks(Member(1, "a:1", version=write_marks(later, with_unknown_fields=True))) == later
 
 
 def test_a_later_release_needs_no_marks():

@@ -18,7 +18,7 @@ def check_outages(world: World, truth: GroundTruth) -> Iterator[str]:
             written = [one for one in records if truth.covers(host, one) and not _ends_touches(one)]
             if kind is not Kind.REGISTER or not written:
                 continue
-            winner, shown = max(written, key=record_rank), host.store.registers.get(key)  # type: ignore[arg-type]  # a key
+            winner, shown = max(written, key=record_rank), host.store.registers.get(key)
             if winner.is_tombstone and shown is not None:
                 yield f"{host.name} shows {format_record(shown)}, although the delete {winner.dot} is later"
             elif winner.is_touch and shown is None and winner.content.expires_at > 1000 * host.store.unix_time:
