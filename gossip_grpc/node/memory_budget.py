@@ -33,6 +33,9 @@ MAX_BACKLOG_BYTES = 256 << 20
 FULL_CACHE_BYTES = 320 << 20
 """With this much of the budget free, the caches have their full sizes, which add up to 40 % of it."""
 
+LONE_SHARE, MIN_LONE_BYTES = 1 / 4, 8 << 20
+"""A request or a result that takes up to this share of the budget, or this many bytes, is never too large."""
+
 MEASURE_INTERVAL = 0.1
 """The fewest seconds between two measurements of the process."""
 
@@ -166,6 +169,16 @@ class MemoryBudget:
             + ", or raise the node's memory limit",
             reason=Reason.WATCH_LIMIT if is_lasting else Reason.QUEUE_LIMIT,
         )
+
+    def check_size(self, size: int, subject: str, *, freed: int = 0) -> None:
+        """Raise LimitError if the process has no memory for one thing of this size, even with `freed` bytes more."""
+        most = max(int(LONE_SHARE * self.capacity), MIN_LONE_BYTES)
+        if size > most and size > (most := max(most, self.measure_headroom() + freed)):
+            raise LimitError(
+                f"{subject} needs {size / 2**20:,.0f} MiB of memory, and the node's memory limit leaves "
+                f"{most / 2**20:,.0f} MiB for it; nothing was done; split it into several calls, or raise that limit",
+                reason=Reason.MESSAGE_LIMIT,
+            )
 
     def measure_headroom(self) -> int:
         """Return the bytes by which the process can safely grow now."""

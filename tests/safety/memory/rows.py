@@ -14,7 +14,7 @@ from tests.safety.cases import CASES, METHODS, Case
 
 LARGEST_VALUE = 1 << 20
 
-STORED_PREFIX, STORED_KEY = "stored/", "stored/large/0"
+STORED_PREFIX, LISTED_PREFIX, STORED_KEY = "stored/", "stored/listed/", "stored/large/0"
 """The data of a full node, which the largest reads ask for."""
 
 UNREPEATABLE = {
@@ -177,7 +177,7 @@ def _build_write(label: str, name: str, is_largest: bool) -> HttpRequest:
 
 def _build_read(path: str, query: str, name: str, is_largest: bool) -> HttpRequest:
     if is_largest and path == f"{PREFIX}kv/":
-        name = f"{STORED_PREFIX}small/" if "recurse" in query else STORED_KEY
+        name = LISTED_PREFIX if "recurse" in query else STORED_KEY
     elif path == f"{PREFIX}health/state/":
         name = "any"
     return HttpRequest("GET", path + (name if path.endswith("/") else "") + query)

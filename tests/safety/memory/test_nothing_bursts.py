@@ -12,7 +12,7 @@ from gossip_grpc import ResourceExhaustedError
 from gossip_grpc.common.platforms.file_limit import raise_file_limit
 from tests.safety.cases import Case
 from tests.safety.memory.callers import Addresses, Ending, Load, list_senders, request_once, send_grpc, send_pipelined
-from tests.safety.memory.rows import LARGEST_VALUE, ROWS, STORED_KEY, STORED_PREFIX, HttpRequest
+from tests.safety.memory.rows import LARGEST_VALUE, LISTED_PREFIX, ROWS, STORED_KEY, STORED_PREFIX, HttpRequest
 from tests.support.engines import ENGINES
 from tests.support.processes import NodeProcess
 
@@ -27,10 +27,11 @@ PATIENCE = 4.0
 
 
 async def fill(node):
-    """Give the node large values, instances, and then as many small keys as it takes."""
+    """Give the node large values, the largest listing, instances, and then as many small keys as it takes."""
     async with node.client() as client:
         for number in range(LIMIT // LARGEST_VALUE // 3):
             await client.kv.put(f"{STORED_KEY[:-1]}{number}", bytes(LARGEST_VALUE), timeout=60)
+        await client.kv.put_many({f"{LISTED_PREFIX}{number}": bytes(2_000) for number in range(3_700)}, timeout=60)
         for number in range(100):
             await request_once(node.addresses.http, ROWS["PUT /v1/agent/service/register"].build(f"s{number}", True))
         with suppress(ResourceExhaustedError):

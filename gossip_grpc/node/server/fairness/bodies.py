@@ -9,11 +9,7 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from gossip_grpc.errors import LimitError, Reason
 from gossip_grpc.node.memory_budget import Account, MemoryBudget, Use
-
-LONE_BODY_SHARE, MIN_LONE_BODY_BYTES = 1 / 4, 8 << 20
-"""A body that takes up to this share of the budget, or this many bytes, is never too large."""
 
 type _Lane = tuple[int, Use]
 
@@ -70,7 +66,7 @@ class BodyQueue:
         """
         lane, growth = (id(body.accounts[0]), body.use), size - body.size
         if not body.has_share(growth):
-            self._check_size(body.use, size)
+            self._budget.check_size(size, "the request", freed=self._budget.held[body.use])
         if (body.size or lane not in self._waiters) and self._fits(body, growth):
             body.add_bytes(growth)
             return
@@ -83,16 +79,6 @@ class BodyQueue:
             await admitted
         finally:
             self._remove_waiter(lane, body)
-
-    def _check_size(self, use: Use, size: int) -> None:
-        budget = self._budget
-        most = max(int(LONE_BODY_SHARE * budget.capacity), MIN_LONE_BODY_BYTES)
-        if size > most and size > (most := max(most, budget.measure_headroom() + budget.held[use])):
-            raise LimitError(
-                f"the request needs {size / 2**20:,.0f} MiB of memory, and the node's memory limit leaves "
-                f"{most / 2**20:,.0f} MiB for it; nothing was done; split it into several calls, or raise that limit",
-                reason=Reason.MESSAGE_LIMIT,
-            )
 
     def _fits(self, body: Charge, growth: int) -> bool:
         return body.has_share(growth) or self._budget.held[body.use] == body.size
