@@ -7,11 +7,10 @@ from gossip_grpc.core.conditions.checked_owners import CheckedOwners
 from gossip_grpc.core.conditions.owners import decode_terms
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1.peer_pb2 import DecideRequest, OwnerCall
-from gossip_grpc.node.conditions.forwarding import ConditionalWrites
+from gossip_grpc.node.conditions.forwarding import ConditionalWrites, WritingNode
 from gossip_grpc.node.conditions.session_names import scan_owners
 from gossip_grpc.node.discovery.folding import CRITICAL
 from gossip_grpc.node.discovery.registry import Registry
-from gossip_grpc.node.server.running_node import RunningNode
 
 SCAN_INTERVAL, FIRST_SCANS = 10.0, 3
 """Seconds between two searches for this node's sessions, and how many are made in sync although none was found.
@@ -25,7 +24,7 @@ RETRY_DELAY = 1.0
 class SessionChecks:
     """Follows the checks of one node. Start `run` in the background."""
 
-    def __init__(self, node: RunningNode, registry: Registry, writes: ConditionalWrites) -> None:
+    def __init__(self, node: WritingNode, registry: Registry, writes: ConditionalWrites) -> None:
         self.owners = CheckedOwners(self.is_failing)
         self._node = node
         self._registry = registry
@@ -54,7 +53,9 @@ class SessionChecks:
                     await self._has_failed.wait()
             if node.driver.now() >= scan_at:
                 scan_at = node.driver.now() + SCAN_INTERVAL
-                if node.sync_state.is_in_sync and ((scans := scans + 1) <= FIRST_SCANS or not self.owners.is_empty):
+                if node.engine.sync_state.is_in_sync and (
+                    (scans := scans + 1) <= FIRST_SCANS or not self.owners.is_empty
+                ):
                     await self._scan_store()
             with suppress(ProtocolError):
                 for name in sorted(self.owners.failed):

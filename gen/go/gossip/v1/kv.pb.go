@@ -676,7 +676,7 @@ type KeyValueServicePutRequest struct {
 	// Whether the value is bound to this node. It is hidden everywhere while the node is DEAD or LEFT, and is deleted
 	// when the node is reaped or starts without its previous state. Default: false.
 	NodeBound bool `protobuf:"varint,6,opt,name=node_bound,json=nodeBound,proto3" json:"node_bound,omitempty"`
-	// The entry's `flags`. Any number but 0 fails with INCOMPATIBLE_PROTOCOL while a member runs 0.12.0. Default: 0.
+	// The entry's `flags`. Default: 0.
 	Flags         uint64 `protobuf:"varint,7,opt,name=flags,proto3" json:"flags,omitempty"`
 	unknownFields protoimpl.UnknownFields
 	sizeCache     protoimpl.SizeCache
@@ -1126,7 +1126,7 @@ type KeyValueServiceListRequest struct {
 	// Whether to list in descending order. Default: false.
 	Reverse bool `protobuf:"varint,8,opt,name=reverse,proto3" json:"reverse,omitempty"`
 	// Whether the site's voters confirm each page, as in Get. The site must decide all keys with the prefix. A key with a
-	// TTL is left out from its `expire_time` on. Fails with INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+	// TTL is left out from its `expire_time` on.
 	Linearizable bool `protobuf:"varint,9,opt,name=linearizable,proto3" json:"linearizable,omitempty"`
 	// Whether the node may respond with `columns` in place of `entries`, which costs far less CPU. Default: false.
 	AllowColumns  bool `protobuf:"varint,10,opt,name=allow_columns,json=allowColumns,proto3" json:"allow_columns,omitempty"`

@@ -63,7 +63,7 @@ type KeyValueServiceClient interface {
 	// loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
 	// voters. It never shortens a TTL, and a key without a TTL keeps none.
 	//
-	// INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+	// INVALID_ARGUMENT for a node-bound key.
 	Touch(ctx context.Context, in *KeyValueServiceTouchRequest, opts ...grpc.CallOption) (*KeyValueServiceTouchResponse, error)
 	// Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
 	// regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. Each page
@@ -257,7 +257,7 @@ type KeyValueServiceServer interface {
 	// loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
 	// voters. It never shortens a TTL, and a key without a TTL keeps none.
 	//
-	// INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+	// INVALID_ARGUMENT for a node-bound key.
 	Touch(context.Context, *KeyValueServiceTouchRequest) (*KeyValueServiceTouchResponse, error)
 	// Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
 	// regardless of concurrent writes. A key that is created or deleted meanwhile may or may not be returned. Each page

@@ -147,7 +147,7 @@ class KeyValueServiceServicer:
         loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
         voters. It never shortens a TTL, and a key without a TTL keeps none.
 
-        INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+        INVALID_ARGUMENT for a node-bound key.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -64,7 +64,7 @@ class KeyValueServiceStub:
     loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
     voters. It never shortens a TTL, and a key without a TTL keeps none.
 
-    INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+    INVALID_ARGUMENT for a node-bound key.
     """
     List: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceListRequest, _kv_pb2.KeyValueServiceListResponse]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
@@ -146,7 +146,7 @@ class KeyValueServiceAsyncStub(KeyValueServiceStub):
     loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
     voters. It never shortens a TTL, and a key without a TTL keeps none.
 
-    INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+    INVALID_ARGUMENT for a node-bound key.
     """
     List: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceListRequest, _kv_pb2.KeyValueServiceListResponse]  # type: ignore[assignment]
     """Lists entries in key order, a page at a time. A key that exists throughout the listing is returned exactly once,
@@ -255,7 +255,7 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
         voters. It never shortens a TTL, and a key without a TTL keeps none.
 
-        INVALID_ARGUMENT for a node-bound key. Fails with the reason INCOMPATIBLE_PROTOCOL while a member runs 0.12.0.
+        INVALID_ARGUMENT for a node-bound key.
         """
 
     @_abc_1.abstractmethod

@@ -10,11 +10,12 @@ import pytest
 from gossip_grpc import AsyncClient, Node
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.peer_pb2 import DecideRequest, OwnerCall
-from gossip_grpc.node.conditions import listing_hashes, session_names
+from gossip_grpc.node.conditions import listing_hashes, session_checks, session_names
 from gossip_grpc.node.conditions.step_messages import decode_owner_call
+from gossip_grpc.node.web.consul import transactions
 from gossip_grpc.process.security.access import Role, format_entry
 from tests.node.copies.test_copies import cut_off, heal
-from tests.node.web.consul.calls import block, get, put, send
+from tests.node.web.consul.calls import block, get, put, send, wait_for
 from tests.support.levels import announce_level
 from tests.support.nodes import agree, cluster, config, until
 
@@ -105,6 +106,45 @@ async def test_a_session_list_waits_for_the_writes_that_its_node_lacks(monkeypat
             one = await create(home)
             for node in nodes:
                 assert one in [found["ID"] for found in (await get(node, "session/list")).document]
+
+
+@pytest.mark.parametrize("change", ["fail/disk", "deregister/disk"])
+async def test_a_session_ends_when_its_check_fails_even_briefly(node: Node, change: str) -> None:
+    for name in ("disk", "other"):
+        await put(node, "agent/check/register", {"Name": name, "TTL": "1h", "Status": "passing"})
+    one, spared = await create(node, Checks=["disk"]), await create(node, ServiceChecks=[{"ID": "other"}])
+    await put(node, "agent/check/warn/other")
+    waiting = await block(node, f"session/info/{one}?", await get(node, f"session/info/{one}"))
+    await put(node, f"agent/check/{change}")
+    assert (await send(node, "PUT", "session/create", {"Checks": ["disk"]})).status == 500
+    await send(node, "PUT", "agent/check/pass/disk")
+    assert (await waiting).document == []
+    assert [(found["ID"], found["NodeChecks"]) for found in (await get(node, "session/list")).document] == [
+        (spared, ["serfHealth", "other"])
+    ]
+
+
+async def test_a_restarted_node_still_ends_the_sessions_of_its_checks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    monkeypatch.setattr(session_checks, "SCAN_INTERVAL", 0.2)
+    async with Node(config(data_dir=str(tmp_path))) as node:
+        await put(node, "agent/check/register", {"Name": "disk", "TTL": "1h", "Status": "passing"})
+        one = await create(node, Checks=["disk"])
+    async with Node(config(data_dir=str(tmp_path))) as node:
+        waiting = await block(node, f"session/info/{one}?", await wait_for(node, f"session/info/{one}"))
+        await put(node, "agent/check/fail/disk")
+        assert (await waiting).document == []
+
+
+async def test_a_transaction_waits_for_room_for_its_result(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
+    await put(node, "kv/large", bytes(500_000))
+    sizes, responses = [], node.running.clients.responses
+    run_steps = transactions.run_steps
+    monkeypatch.setattr(transactions, "run_steps", lambda *given: sizes.append(responses.used) or run_steps(*given))  # type: ignore[func-returns-value]
+    reply = await send(node, "PUT", "txn", [step("get", "large")] * 4)
+    assert sizes[0] >= len(reply.body) > 2_000_000
+    await until(lambda: not responses.used)
 
 
 async def test_a_minority_renews_no_session() -> None:
