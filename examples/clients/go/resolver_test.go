@@ -59,7 +59,7 @@ func TestAConnectionFollowsTheInstancesOfItsService(t *testing.T) {
 }
 
 func TestOnlyTheNearestZoneIsUsed(t *testing.T) {
-	found := nearestZone([]*gossipv1.Instance{{Address: "::1", Port: 1, Zone: "near"}, {Address: "::1", Port: 2, Zone: "far"}})
+	found := nearestZone([]*gossipv1.Instance{{Address: "::1", Zone: "without a port"}, {Address: "::1", Port: 1, Zone: "near"}, {Address: "::1", Port: 2, Zone: "far"}})
 	if len(found) != 1 || found[0].Addr != "[::1]:1" {
 		t.Fatal(found)
 	}

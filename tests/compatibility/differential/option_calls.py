@@ -7,6 +7,7 @@ from google.protobuf.json_format import MessageToDict
 
 from gossip_grpc import BlockingNode, Config
 from tests.compatibility.differential.callers import WINDOW, WINDOW_SECONDS, encode, text, wait_until
+from tests.compatibility.differential.fields import METHODS
 from tests.compatibility.differential.watches import Watch, is_current, is_kind
 
 DURABILITIES = "DURABILITY_MEMORY", "DURABILITY_DISK"
@@ -270,6 +271,8 @@ def use_new_batches(node):
 
 
 def use_several_checks(node, session):
+    if "DiscoveryService.ListMachineChecks" not in METHODS:  # that release would reject the names
+        return
     call, instance = node.call, {"service": "Several_Checks", "address": "127.0.0.1", "port": 0}
     probe = {"target": f"http://{node.node.http_address}/readyz", "id": "probe", "name": "Probe", "notes": "why"}
     probe |= {"method": "POST", "headers": [{"name": "Accept", "value": "*/*"}], "body": "{}", "interval": "3600s"}

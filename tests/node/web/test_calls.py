@@ -272,6 +272,10 @@ async def test_prometheus_is_told_the_instances_of_services(node: Node) -> None:
         }
     ]
     assert (await targets("?service=web"))[1]["labels"]["__meta_gossip_health"] == "draining"
-    assert (await ask(node.http_address, "/sd/prometheus?service=a/b")).status == 400
+    assert await targets("?service=a/b") == []
+    await node.renew("Proxy", 80, tags=["middlewares=auth,gzip", "v2"])
+    await node.renew("proxy", 0, tags=["v2"])  # nothing can scrape an instance without a port
+    for query in "service=proxy,PROXY", "tag=middlewares=auth,gzip", "service=proxy&tag=v2,v2":
+        assert [one["targets"] for one in await targets(f"?{query}")] == [["127.0.0.1:80"]]
     rebound = {"host": "evil.example:7948"}  # a browser names no origin if a page asks its own host
     assert (await ask(node.http_address, "/sd/prometheus", headers=rebound)).status == 403
