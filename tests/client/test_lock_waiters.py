@@ -50,12 +50,12 @@ async def test_waiters_beyond_the_first_few_make_no_calls_and_keep_their_turn_am
 
 def test_threads_behind_the_first_few_give_up_in_time_or_get_the_lock():
     with blocking_cluster(1) as [node], Client(node.client_address) as client:
-        with ThreadPoolExecutor(5) as pool, client.lock("job"):
+        with ThreadPoolExecutor(6) as pool, client.lock("job"):
             patient = [pool.submit(lambda: client.lock("job").release()) for _ in range(5)]
             wait_until(lambda: client.locks("job")[0].waiters == LIMIT)
             begun_at = time.monotonic()
             with pytest.raises(LockHeldError, match="is held by"):
-                client.lock("job", wait=1)
+                pool.submit(client.lock, "job", wait=1).result()
             assert 1 <= time.monotonic() - begun_at < 2
             assert client.locks("job")[0].waiters == LIMIT
         assert [one.result() for one in patient] == [None] * 5
