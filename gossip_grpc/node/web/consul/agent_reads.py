@@ -1,6 +1,7 @@
 """The reads under `agent/` of the node's own registrations and checks, with their latest results and whole outputs."""
 
 from collections.abc import Iterator
+from contextlib import suppress
 from copy import copy
 from http import HTTPStatus
 
@@ -27,6 +28,8 @@ _HEALTH_STATUSES = {
     "maintenance": HTTPStatus.SERVICE_UNAVAILABLE,
 }
 """From best to worst."""
+
+_UNKNOWN_HEALTH: Document = {"AggregatedStatus": "critical", "Service": None, "Checks": None}
 
 
 def query_services(request: ConsulRequest) -> Query:
@@ -60,16 +63,19 @@ def query_health(request: ConsulRequest, *, is_by_name: bool) -> Query:
     """The status of the response is that of the worst check, for load balancers that call this."""
 
     async def read() -> Result:
+        found: list[Registration] = []
         if is_by_name:
             found = [one for one in _list_readable(request) if one.instance.service == request.name]
         else:
-            found = [find_registration(request, request.name)]
+            with suppress(NotFoundError):
+                found = [find_registration(request, request.name)]
         machine = _describe_machine(request)
         described = [_describe_health(one, machine) for one in found]
         worst = max(
             (one["AggregatedStatus"] for one in described), key=list(_HEALTH_STATUSES).index, default="critical"
         )
-        result, status = build_list_result(request, described if is_by_name else described[0]), _HEALTH_STATUSES[worst]
+        document = described if is_by_name else next(iter(described), _UNKNOWN_HEALTH)
+        result, status = build_list_result(request, document), _HEALTH_STATUSES[worst]
         is_text = request.read_parameter("format") == "text"
         body, media = (worst.encode(), TEXT) if is_text else (result.body, result.media)
         return Result(body, result.version, status if found else HTTPStatus.NOT_FOUND, media)
