@@ -37,7 +37,7 @@ def _is_agents_wording(found: Difference, _: Snapshot) -> bool:
     if not _is_output(found):
         return False
     check_id = found.parent["CheckID"]
-    return check_id in (*PROBES, "serfHealth") or (check_id == BRIEF_CHECK and found.ours.startswith("TTL expired"))
+    return check_id in (*PROBES, "serfHealth") or (check_id == BRIEF_CHECK and found.ours.startswith("no heartbeat"))
 
 
 def _is_delayed_output(found: Difference, _: Snapshot) -> bool:
