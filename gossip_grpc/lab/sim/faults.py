@@ -44,6 +44,7 @@ from gossip_grpc.core.replica.session import Session
 from gossip_grpc.core.replica.store import Store
 from gossip_grpc.core.sync import inbound as inbound_module
 from gossip_grpc.core.sync import scheduler as rounds_module
+from gossip_grpc.core.sync.deferral import Deferral
 from gossip_grpc.core.sync.inbound import Inbound, InboundDelta
 from gossip_grpc.core.sync.lease_check import LeaseCheck
 from gossip_grpc.core.writing.writes import Writes
@@ -165,8 +166,8 @@ def foreign_base_taken() -> list[Patch]:
     """A node accepts a delta that was computed for its previous process."""
     original = InboundDelta.__init__
 
-    def init(self: InboundDelta, store: Store, header: Delta) -> None:
-        original(self, store, replace(header, base=Digest(run=store.run)))
+    def init(self: InboundDelta, store: Store, header: Delta, deferral: Deferral | None = None) -> None:
+        original(self, store, replace(header, base=Digest(run=store.run)), deferral)
 
     return [(InboundDelta, "__init__", init)]
 
