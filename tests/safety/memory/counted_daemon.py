@@ -27,6 +27,7 @@ time.time_ns = lambda: _time_ns() + int(skipped * 1e9)
 import uvloop  # noqa: E402  after the clocks
 
 from gossip_grpc.cli import main  # noqa: E402
+from gossip_grpc.core.conditions import lock_decider  # noqa: E402
 from gossip_grpc.node.bare_node import BareNode  # noqa: E402
 from gossip_grpc.node.daemon import frozen_cycles, process  # noqa: E402
 from gossip_grpc.node.discovery import catalog  # noqa: E402
@@ -109,5 +110,5 @@ if __name__ == "__main__":
     process.SLOW_GC_SECONDS = 0.0
     frozen_cycles.GROWTH_SHARE = frozen_cycles.TIGHT_GROWTH_SHARE = 1e9
     key_log.LOG_LINGER_SECONDS = 0.2  # its timer does not notice the skipped time
-    catalog.MAX_RECENT_CHANGES = 8  # a ring of keys, which the first calls must fill
+    catalog.MAX_RECENT_CHANGES = lock_decider.MAX_PAST_HOLDERS = 8  # rings of names, which the first calls must fill
     main()
