@@ -4,21 +4,19 @@ from typing import Any
 
 from gossip_grpc.core.model.records import CURRENT_LEVEL
 from gossip_grpc.lab.planting import Patch
-from gossip_grpc.node.discovery import folding, listing, old_records, publishing, standing, table_start
-from gossip_grpc.node.discovery.catalog import Catalog
+from gossip_grpc.node.discovery import folding, listing, old_records, publishing, rows, standing, table_start
 from gossip_grpc.node.discovery.entries import PermanentEntry, Standing
+from gossip_grpc.node.discovery.presence import Presence
 from gossip_grpc.node.discovery.rows import Row
 from gossip_grpc.node.discovery.table import Table
-
-# ruff: noqa: SLF001  a fault replaces private methods, and ignores their arguments
 
 
 def address_identifies_a_registration() -> list[Patch]:
     """A registration replaces those of its node that have the same endpoint."""
     register = Table.register
 
-    def replace(self: Table, *args: Any) -> Row:
-        row = register(self, *args)
+    def replace(self: Table, registration_id: str, stored: Any, checks: Any, keeps: Any, now: float) -> Row:
+        row = register(self, registration_id, stored, checks, keeps, now)
         for other in self.list_rows(row.endpoint):
             if other is not row:
                 self.remove(other, "it was replaced")
@@ -29,7 +27,7 @@ def address_identifies_a_registration() -> list[Patch]:
 
 def fences_end_no_row() -> list[Patch]:
     """A deregistration at another node only hides the record."""
-    return [(publishing.Publisher, "_apply_fence", lambda *_: None)]
+    return [(publishing, "stamp_of", lambda fence, holder: 0)]
 
 
 def failing_registrations_add_tags() -> list[Patch]:
@@ -51,12 +49,14 @@ def registrations_of_the_dead_hidden() -> list[Patch]:
 
 def each_outage_restarts_the_grace() -> list[Patch]:
     """A node in a crash loop keeps its last verdicts alive."""
-    find = standing._find_grace_end
+    update = standing.update_standing
 
-    def restart(entry: PermanentEntry, owner: standing.Owner, period: float, now: float) -> float:
-        return find(entry, owner, period, now) if owner.lost_at is None else owner.lost_at + period
+    def restart(entry: PermanentEntry, owner: standing.Owner, failover_grace: float, now: float) -> None:
+        if owner.lost_at is not None:
+            entry.grace_end = None
+        update(entry, owner, failover_grace, now)
 
-    return [(standing, "_find_grace_end", restart)]
+    return [(standing, "update_standing", restart)]
 
 
 def start_publishes_unchecked() -> list[Patch]:
@@ -66,21 +66,28 @@ def start_publishes_unchecked() -> list[Patch]:
 
 def start_distrusts_heartbeats() -> list[Patch]:
     """A heartbeat from before a restart never counts."""
-    return [(table_start.TableStart, "_is_trusted", lambda *_: False)]
+    iter_saved = rows.iter_saved
+
+    def skip(store: Any, prefix: str, kind: Any) -> Any:
+        return () if prefix == rows.HEARTBEAT_ROW else iter_saved(store, prefix, kind)
+
+    return [(rows, "iter_saved", skip)]
 
 
 def members_change_no_list() -> list[Patch]:
     """A cached list outlasts the grace of its registrations."""
+    follow_member = Presence.follow_member
 
-    def follow(self: Catalog, name: str, *, is_just_lost: bool = False) -> None:
-        self._presence.follow_member(name, self._now, is_just_lost=is_just_lost)
+    def follow(self: Presence, name: str, now: float, *, is_just_lost: bool = False) -> list[Any]:
+        follow_member(self, name, now, is_just_lost=is_just_lost)
+        return []
 
-    return [(Catalog, "_follow_member", follow)]
+    return [(Presence, "follow_member", follow)]
 
 
 def old_record_not_written() -> list[Patch]:
     """Release 0.13.0 sees no permanent registration."""
-    return [(old_records, "write_copy", lambda *_, awaits_file: None)]
+    return [(old_records, "write_copy", lambda catalog, writer, key, found, machine, *, awaits_file: None)]
 
 
 def table_outlasts_a_rollback() -> list[Patch]:
