@@ -72,7 +72,7 @@ def test_an_owner_ends_in_one_batch_with_its_keys_whose_indexes_grow(world, dele
     records = [world.hosts["n2"].store.registers.get(key) for key in "ab"]
     assert [record is None for record in records] == [deletes] * 2
     assert [list_holders(world, name) for name in ("me", "a", "b")] == [[]] * 3
-    assert deletes or all(read(world, state.key).index > state.index for state in held)
+    assert deletes or all(read(world, state.key).modify_index > state.modify_index for state in held)
 
 
 def test_the_lock_delay_lasts_from_the_end_and_keeps_native_waiters_out_too(world):
@@ -206,5 +206,7 @@ def test_the_index_grows_when_one_transaction_swaps_and_acquires_a_key(world):
     create(world)
     act(world, "n1 put key plain")
     before = read(world)
-    run(world, KeyStep("cas", "key", "new", index=before.index), KeyStep("lock", "key", "new", owner="me"))
-    assert read(world).index > before.index
+    run(
+        world, KeyStep("cas", "key", "new", modify_index=before.modify_index), KeyStep("lock", "key", "new", owner="me")
+    )
+    assert read(world).modify_index > before.modify_index

@@ -27,7 +27,7 @@ def fill(world, count, value="v"):
 def test_a_step_sees_the_earlier_ones_and_its_result_has_the_written_index(world):
     written, found = run(world, KeyStep("set", "a", "1", flags=7), KeyStep("get", "a")).results
     assert (written.value, found.value, found.flags) == (None, "1", 7)
-    assert written.index == found.index == read(world, "a").index
+    assert written.modify_index == found.modify_index == read(world, "a").modify_index
 
 
 def test_every_failed_step_is_reported_and_nothing_is_written(world):
@@ -35,10 +35,10 @@ def test_every_failed_step_is_reported_and_nothing_is_written(world):
     failing = [
         KeyStep("get", "absent"),
         KeyStep("check-not-exists", "a"),
-        KeyStep("check-index", "a", index=state.index + 2),
+        KeyStep("check-index", "a", modify_index=state.modify_index + 2),
         KeyStep("delete-cas", "a"),
         KeyStep("cas", "a", "2"),
-        KeyStep("cas", "absent", "2", index=state.index),
+        KeyStep("cas", "absent", "2", modify_index=state.modify_index),
         KeyStep("check-session", "a", owner="me"),
         KeyStep("unlock", "a", owner="me"),
         KeyStep("lock", "a", owner="me"),
@@ -51,18 +51,20 @@ def test_every_failed_step_is_reported_and_nothing_is_written(world):
 
 def test_a_condition_on_the_current_index_holds(world):
     [state] = run(world, KeyStep("cas", "a", "1")).results
-    decision = run(world, KeyStep("check-index", "a", index=state.index), KeyStep("check-not-exists", "b"))
+    decision = run(
+        world, KeyStep("check-index", "a", modify_index=state.modify_index), KeyStep("check-not-exists", "b")
+    )
     assert not decision.is_conflict
-    assert run(world, KeyStep("delete-cas", "a", index=state.index)).records[0].is_tombstone
+    assert run(world, KeyStep("delete-cas", "a", modify_index=state.modify_index)).records[0].is_tombstone
 
 
 @pytest.mark.parametrize("value", ["same", b"same"])
 def test_an_equal_value_keeps_the_index(world, value):
     [first] = run(world, KeyStep("set", "a", "same")).results
-    again = run(world, KeyStep("cas", "a", value, index=first.index))
-    assert (again.results[0].index, again.records) == (first.index, [])
+    again = run(world, KeyStep("cas", "a", value, modify_index=first.modify_index))
+    assert (again.results[0].modify_index, again.records) == (first.modify_index, [])
     assert [record.clock for record in again.last_writes] == [first.version]
-    assert run(world, KeyStep("set", "a", value, flags=1)).results[0].index > first.index
+    assert run(world, KeyStep("set", "a", value, flags=1)).results[0].modify_index > first.modify_index
 
 
 def test_an_equal_value_still_ends_a_ttl(world):
@@ -75,7 +77,7 @@ def test_an_equal_value_still_ends_a_ttl(world):
 def test_a_delete_outranks_a_put_that_is_still_on_its_way(world):
     act(world, "cut n3 | n1 n2; n3 put token valid")
     world.run_until(world.now + 0.1)
-    assert run(world, KeyStep("delete-cas", "token", index=2)).records == []
+    assert run(world, KeyStep("delete-cas", "token", modify_index=2)).records == []
     run(world, KeyStep("delete", "token"))
     act(world, "heal")
     world.run_until(15.0)
@@ -133,11 +135,11 @@ def test_writes_that_would_not_replicate_together_are_rejected(world):
     ("given", "may_be_repeated"),
     [
         ([KeyStep("get", "a")], True),
-        ([KeyStep("cas", "a", index=2)], True),
-        ([KeyStep("delete-cas", "a", index=2)], True),
+        ([KeyStep("cas", "a", modify_index=2)], True),
+        ([KeyStep("delete-cas", "a", modify_index=2)], True),
         ([KeyStep("cas", "a")], False),
         ([KeyStep("lock", "a", owner="me")], False),
-        ([KeyStep("cas", "a", index=2), KeyStep("set", "b")], False),
+        ([KeyStep("cas", "a", modify_index=2), KeyStep("set", "b")], False),
     ],
 )
 def test_only_steps_that_cannot_take_effect_twice_go_to_a_second_member(given, may_be_repeated):

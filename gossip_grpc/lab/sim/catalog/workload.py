@@ -5,6 +5,8 @@ A heartbeat goes straight to the node of its registration, which is what forward
 
 from contextlib import suppress
 
+from google.protobuf.duration_pb2 import Duration
+
 from gossip_grpc.core.model.records import CURRENT_LEVEL
 from gossip_grpc.errors import ProtocolError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
@@ -71,13 +73,12 @@ class CatalogWorkload:
         stored = StoredRegistration(instance=_describe(registry.host, name), has_node_address=name.is_local)
         check = Check(id=name.id, target="tcp://")
         if has_heartbeat:
-            check = Check(id=name.id, heartbeat={"seconds": truth.HEARTBEAT_TTL})
+            check = Check(id=name.id, heartbeat=Duration(seconds=truth.HEARTBEAT_TTL))
         row = registry.state.table.register(name.id, stored, [StoredCheck(check=check)], keep_maintenance, registry.now)
-        before = self.truth.registered.get(name)
-        is_renewal = before is not None and before.is_certain and not before.is_ending
-        self.truth.registered[name] = Registered(
-            row.stored.stamp, before.replaced_at if is_renewal else self._world.now
-        )
+        before, replaced_at = self.truth.registered.get(name), self._world.now
+        if before is not None and before.is_certain and not before.is_ending:
+            replaced_at = before.replaced_at
+        self.truth.registered[name] = Registered(row.stored.stamp, replaced_at)
 
     def _deregister(self, registry: SimulatedRegistry, name: Name) -> None:
         state, instance, registered = registry.state, _describe(registry.host, name), self.truth.registered
@@ -164,8 +165,8 @@ class CatalogWorkload:
                     registered[name].stamp = -1
         elif not outage.is_plain:
             for name in own:
-                row = registry.state.table.rows.get(name.id)
-                registered[name].stamp = -1 if row is None else row.stored.stamp
+                converted = registry.state.table.rows.get(name.id)
+                registered[name].stamp = -1 if converted is None else converted.stored.stamp
         if outage.end - outage.start > host.spec.reap:  # a fence is dropped with the record of a reaped member
             for name in registered.keys() & own:
                 registered[name].is_certain &= not registered[name].is_ending

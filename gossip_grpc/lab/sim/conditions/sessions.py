@@ -215,7 +215,10 @@ class SessionWorkload:
         for read in self._reads:
             by_key.setdefault(read[2].key, []).append(read)
         for key, reads in by_key.items():
-            if len({state.index for _, _, state in reads}) < len({state for _, _, state in reads}):
+            if len({state.modify_index for _, _, state in reads}) < len({state for _, _, state in reads}):
                 yield f"owners: two states of {key} have one index"
-            if any(one[1] < other[0] and one[2].index > other[2].index for one, other in combinations(reads, 2)):
+            if any(
+                one[1] < other[0] and one[2].modify_index > other[2].modify_index
+                for one, other in combinations(reads, 2)
+            ):
                 yield f"owners: the index of {key} has fallen"
