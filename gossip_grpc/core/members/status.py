@@ -131,7 +131,7 @@ class MemberInfo:
         self.status, self.record = status, record
         if status is before and not has_restarted:
             if self.suspected_at != NEVER or status is MemberState.LEFT:
-                self.cause = cause  # there may be more accusers by now, or a stopped member has left for good
+                self.cause = cause  # there may be more accusers by now, or a stopped member has left permanently
             return MemberChange(name, before, status, True, "updated its member record") if is_updated else None
         if has_restarted and status is MemberState.ALIVE:
             cause = f"restarted at {member_of(record).peer_address}"

@@ -2,7 +2,7 @@
 
 A delta brings new data before, or instead of, the deletes that made room for it. The receiver cannot drop its outdated
 records first, because it cannot tell a deleted key from one whose new value is still to come, and that key would vanish
-meanwhile, or for good if the sender were lost.
+meanwhile, or permanently if the sender were lost.
 
 So once a delta has filled the store, the receiver *defers* each write that needs more room, and merges the others. At
 the end it knows which outdated records have no successor, drops those, and abandons the delta. The next round brings

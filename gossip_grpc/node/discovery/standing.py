@@ -5,7 +5,7 @@
 | running, and has published the record since its start | CURRENT |
 | down, or has restarted and not checked it yet, for less than the grace period | IN_GRACE |
 | the same, for longer | LOST |
-| gone for good, for longer | GONE |
+| gone permanently, for longer | GONE |
 | restarted at a time that this reader does not know, and has not checked it yet | AWAITED |
 
 The grace period is `failover_grace`. It is only `SHORT_GRACE` for an instance on the machine of a node that is down

@@ -220,7 +220,7 @@ class _NodeCollector:
         counted = [(str(state).lower(), states.count(state)) for state in MemberState]
         yield _gauge(
             "gossip_members",
-            "Members by status, as this node sees them. Members that left for good count for one minute.",
+            "Members by status, as this node sees them. Members that left permanently count for one minute.",
             [*counted, ("stopped", len(membership.stopped))],
             "status",
         )

@@ -35,7 +35,7 @@ const (
 	MemberStatus_MEMBER_STATUS_SUSPECT MemberStatus = 2
 	// The member has two accusers that are not accused themselves, or has been SUSPECT for too long.
 	MemberStatus_MEMBER_STATUS_DEAD MemberStatus = 3
-	// The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which.
+	// The member has stopped gracefully, or has left permanently. `Member.is_stopped` tells which.
 	MemberStatus_MEMBER_STATUS_LEFT MemberStatus = 4
 )
 
@@ -166,7 +166,7 @@ const (
 	MemberEventKind_MEMBER_EVENT_KIND_SUSPECT MemberEventKind = 6
 	// The member is dead.
 	MemberEventKind_MEMBER_EVENT_KIND_DEAD MemberEventKind = 7
-	// The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which.
+	// The member has stopped gracefully, or has left permanently. `Member.is_stopped` tells which.
 	MemberEventKind_MEMBER_EVENT_KIND_LEFT MemberEventKind = 8
 	// The member has been reaped. Only its node_id, its last status and the cause are set.
 	MemberEventKind_MEMBER_EVENT_KIND_FORGOTTEN MemberEventKind = 9
@@ -1232,7 +1232,7 @@ type ClusterServiceGetStatusResponse struct {
 	// Whether the node accepts writes. It does so once it has synced with its cluster or has given up on its seeds, and
 	// immediately if it has no seeds.
 	Ready bool `protobuf:"varint,8,opt,name=ready,proto3" json:"ready,omitempty"`
-	// Known members that have not left for good, including this node and SUSPECT, DEAD or stopped members.
+	// Known members that have not left permanently, including this node and SUSPECT, DEAD or stopped members.
 	Members uint32 `protobuf:"varint,9,opt,name=members,proto3" json:"members,omitempty"`
 	// How many of `members` are ALIVE, including this node.
 	MembersAlive uint32 `protobuf:"varint,10,opt,name=members_alive,json=membersAlive,proto3" json:"members_alive,omitempty"`

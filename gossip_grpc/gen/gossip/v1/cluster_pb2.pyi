@@ -37,7 +37,7 @@ class _MemberStatusEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_MemberSt
     MEMBER_STATUS_DEAD: _MemberStatus.ValueType  # 3
     """The member has two accusers that are not accused themselves, or has been SUSPECT for too long."""
     MEMBER_STATUS_LEFT: _MemberStatus.ValueType  # 4
-    """The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
+    """The member has stopped gracefully, or has left permanently. `Member.is_stopped` tells which."""
 
 class MemberStatus(_MemberStatus, metaclass=_MemberStatusEnumTypeWrapper):
     """The status of a member, as the connected node sees it."""
@@ -51,7 +51,7 @@ MEMBER_STATUS_SUSPECT: MemberStatus.ValueType  # 2
 MEMBER_STATUS_DEAD: MemberStatus.ValueType  # 3
 """The member has two accusers that are not accused themselves, or has been SUSPECT for too long."""
 MEMBER_STATUS_LEFT: MemberStatus.ValueType  # 4
-"""The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
+"""The member has stopped gracefully, or has left permanently. `Member.is_stopped` tells which."""
 Global___MemberStatus: _TypeAlias = MemberStatus  # noqa: Y015
 
 class _MonitorPhase:
@@ -111,7 +111,7 @@ class _MemberEventKindEnumTypeWrapper(_enum_type_wrapper._EnumTypeWrapper[_Membe
     MEMBER_EVENT_KIND_DEAD: _MemberEventKind.ValueType  # 7
     """The member is dead."""
     MEMBER_EVENT_KIND_LEFT: _MemberEventKind.ValueType  # 8
-    """The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
+    """The member has stopped gracefully, or has left permanently. `Member.is_stopped` tells which."""
     MEMBER_EVENT_KIND_FORGOTTEN: _MemberEventKind.ValueType  # 9
     """The member has been reaped. Only its node_id, its last status and the cause are set."""
     MEMBER_EVENT_KIND_SYNC: _MemberEventKind.ValueType  # 30
@@ -141,7 +141,7 @@ MEMBER_EVENT_KIND_SUSPECT: MemberEventKind.ValueType  # 6
 MEMBER_EVENT_KIND_DEAD: MemberEventKind.ValueType  # 7
 """The member is dead."""
 MEMBER_EVENT_KIND_LEFT: MemberEventKind.ValueType  # 8
-"""The member has stopped gracefully, or has left for good. `Member.is_stopped` tells which."""
+"""The member has stopped gracefully, or has left permanently. `Member.is_stopped` tells which."""
 MEMBER_EVENT_KIND_FORGOTTEN: MemberEventKind.ValueType  # 9
 """The member has been reaped. Only its node_id, its last status and the cause are set."""
 MEMBER_EVENT_KIND_SYNC: MemberEventKind.ValueType  # 30
@@ -795,7 +795,7 @@ class ClusterServiceGetStatusResponse(_message.Message):
     immediately if it has no seeds.
     """
     members: _builtins.int
-    """Known members that have not left for good, including this node and SUSPECT, DEAD or stopped members."""
+    """Known members that have not left permanently, including this node and SUSPECT, DEAD or stopped members."""
     members_alive: _builtins.int
     """How many of `members` are ALIVE, including this node."""
     clock: _builtins.int

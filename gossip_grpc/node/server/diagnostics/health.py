@@ -61,7 +61,7 @@ def health_of(engine: Engine) -> Health:
 
 
 def count_members(engine: Engine) -> tuple[int, int]:
-    """Return the number of members that have not left for good, and the number of those that are alive."""
+    """Return the number of members that have not left permanently, and the number of those that are alive."""
     states = [engine.view.membership.status(name) for name in engine.store.members()]
     departed = states.count(MemberState.LEFT) - len(engine.view.membership.stopped)
     return len(states) - departed, states.count(MemberState.ALIVE)

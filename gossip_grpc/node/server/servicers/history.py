@@ -119,7 +119,7 @@ class HistoryServicer(history_pb2_grpc.HistoryServiceServicer):
         return list(page.versions), sources, following
 
     def _select_members(self, node_id: str | None) -> list[str]:
-        """Return the named member, or all that have not left for good."""
+        """Return the named member, or all that have not left permanently."""
         engine, own = self._node.engine, self._node.config.node_id
         if node_id is None:
             return sorted({own, *(name for name, one in engine.store.members().items() if not one.content.is_final)})
