@@ -136,6 +136,8 @@ def merge_workers(catalog: _Source, workers: list[ClaimedEntry]) -> Listed:
     if best.is_checked and instance.health != instances.DRAINING:
         status = folding.PASSING if instance.health == instances.HEALTHY else folding.CRITICAL
         checks.append(CheckResult(id=folding.CHECK_ID_PREFIX + name, status=status, output=instance.cause))
+    if instance.health == instances.HEALTHY and (of_machine := catalog.list_machine_checks(best.node_id)):
+        folding.apply_checks(instance := copy(instance), (), of_machine)
     return Listed(name, best, instance, checks)
 
 

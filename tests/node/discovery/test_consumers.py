@@ -184,11 +184,13 @@ async def test_xds_keeps_an_endpoint_that_awaits_its_first_check_after_a_restart
     catalog = EndpointCatalog(lambda: None)
     watch = watch_service()
     catalog.apply_report(
-        watch.read(discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 1, "address": "::1"}]))
+        watch.read(discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 1, "address": "::1", "port": 1}]))
     )
     catalog.on_disconnect()
     for cause, count in (*((one, 1) for one in UNVERIFIED_CAUSES), ({"cause": "connection refused"}, 0)):
-        response = discovery_pb2.DiscoveryServiceWatchResponse(instances=[{"health": 2, "address": "::1", **cause}])
+        response = discovery_pb2.DiscoveryServiceWatchResponse(
+            instances=[{"health": 2, "address": "::1", "port": 1, **cause}]
+        )
         catalog.apply_report(watch.read(response))
         assert len(catalog.endpoints_of("")) == count
 

@@ -980,6 +980,7 @@ async def test_services_removed_from_the_file_are_deregistered_and_logged(
     following: tuple[Node, Path], caplog: pytest.LogCaptureFixture
 ) -> None:
     node, file = following
+    caplog.set_level("INFO")
     file.write_text("service = []")
     await seen(node, "db", at())
     await until_logged(caplog, "it was removed from the services file")

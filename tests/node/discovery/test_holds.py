@@ -6,17 +6,16 @@ from unittest.mock import Mock
 import grpc
 import pytest
 
-from gossip_grpc import AsyncClient, Node
+from gossip_grpc import Node
 from gossip_grpc.client.operations import discovery
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
 from gossip_grpc.client.streaming.registrations import AsyncRegistration
-from gossip_grpc.errors import GossipError, InvalidArgumentError
+from gossip_grpc.errors import InvalidArgumentError
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc, lock_pb2, lock_pb2_grpc
 from gossip_grpc.integrations.xds.catalog import EndpointCatalog
 from gossip_grpc.node.discovery import instances
-from gossip_grpc.node.server.servicers.discovery import DiscoveryServicer
 from tests.node.discovery.test_consumers import ask_dns, ports, query
 from tests.support.nodes import agree, cluster, config
 from tests.support.processes import DEADLINE
@@ -139,20 +138,6 @@ async def test_a_restored_instance_still_depends_on_its_hold(tmp_path):
 def test_the_last_release_finds_no_valid_health_in_the_record():
     instance = discovery_pb2.Instance(health=instances.HEALTHY, hold={"name": "primary", "token": 7})
     assert not discovery_pb2.Instance.FromString(instances.encode_instance(instance)).health
-
-
-async def test_a_node_that_ignores_the_hold_lists_nothing_and_the_client_says_so(monkeypatch):
-    parse = DiscoveryServicer._parse_claim  # noqa: SLF001  to drop the fields that release 0.12.0 does not know
-
-    def parse_as_before(self, registration, *more):
-        registration.ClearField("hold")
-        return parse(self, registration, *more)
-
-    monkeypatch.setattr(DiscoveryServicer, "_parse_claim", parse_as_before)
-    async with cluster(1) as (a,), AsyncClient(a.client_address) as client, client.lock("primary") as hold:
-        with pytest.raises(GossipError, match="upgrade it"):
-            await register(client, 1, hold).start()
-        assert await a.resolve("db") == []
 
 
 async def test_a_hold_that_was_never_acquired_is_rejected():

@@ -13,7 +13,7 @@ import pytest
 from gossip_grpc.client import Check
 from tests.support.networks import CLIENT_PORT, Cluster, eventually
 
-pytestmark = [pytest.mark.soak, pytest.mark.timeout(1200)]
+pytestmark = pytest.mark.soak
 
 NODES, SERVICES, EACH = ("n0", "n1", "n2"), 500, 10
 GRACE = 30

@@ -6,6 +6,7 @@ import grpc
 import pytest
 
 from gossip_grpc import Node
+from gossip_grpc.client import Check
 from gossip_grpc.core.model.fence_keys import FENCE_PREFIX
 from gossip_grpc.errors import InvalidArgumentError, UnavailableError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2, discovery_pb2_grpc
@@ -153,7 +154,7 @@ async def test_an_id_names_one_registration_of_a_node(node):
     ("wrong", "why"),
     [
         ({"heartbeat": 0}, "check.heartbeat is 0 s"),
-        ({"heartbeat": 5, "check": "tcp://"}, "a heartbeat check has no target"),
+        ({"check": Check("tcp://", heartbeat=5)}, "a heartbeat check has no target"),
         ({"deregister_after": 5}, "requires a check or a heartbeat"),
     ],
 )

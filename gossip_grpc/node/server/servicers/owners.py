@@ -66,9 +66,9 @@ class PeerDiscoveryServicer(peer_discovery_pb2_grpc.PeerDiscoveryServiceServicer
         match change.WhichOneof("change"):
             case "heartbeat":
                 check = row.checks.get(change.heartbeat.id)
-                if is_found := check is not None and bool(check.heartbeat):
-                    result = Result(change.heartbeat.status, change.heartbeat.output)
-                    self._registry.step(partial(table.on_heartbeat, check, result))
+                if check is None or not check.heartbeat:
+                    return Outcome()
+                await self._calls.report(check, Result(change.heartbeat.status, change.heartbeat.output))
             case "definition":
                 await self._redefine(row, change.definition)
             case "maintenance_reason":

@@ -16,7 +16,9 @@ from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegi
 from gossip_grpc.node.discovery import check_plans, instances, rows
 from gossip_grpc.node.discovery.default_address import own_address
 from gossip_grpc.node.discovery.external import ExternalChange
+from gossip_grpc.node.discovery.folding import severity_of
 from gossip_grpc.node.discovery.host_names import scope_of
+from gossip_grpc.node.discovery.probes import Result
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.discovery.rows import OwnCheck, Row
 from gossip_grpc.node.discovery.table import MAX_CHECKS, Keeps
@@ -24,6 +26,9 @@ from gossip_grpc.node.server.access import callers
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.maintenance import end_maintenance
 from gossip_grpc.node.wire import common
+
+EXTERNAL_SPREAD_TIMEOUT = 0.5
+"""Seconds that a change of an external machine waits for the other nodes, whose next change starts from their copy."""
 
 
 def check_reachable(given: str, caller_address: str | None, field: str) -> str:
@@ -86,6 +91,13 @@ class PermanentCalls:
         self._require_rights(caller, self._table.list_affected(registration_id, [built]))
         await self.apply(partial(self._table.add_check, row, built), caller)
 
+    async def report(self, check: OwnCheck, result: Result) -> None:
+        """Apply a heartbeat. A change for the worse waits for the disk, or a crash would revive the instance."""
+        is_worse = severity_of(result.status) > severity_of(check.result.last.status)
+        self._registry.step(partial(self._table.on_heartbeat, check, result))
+        if is_worse:
+            await self.wait_durable()
+
     async def remove_check(self, check: OwnCheck, caller: Any) -> None:
         self._require_rights(caller, [self._table.row_of(check)])
         if check.stored.is_from_file:
@@ -126,7 +138,10 @@ class PermanentCalls:
         written = await self.apply(lambda _: self._node.apply_write(change.commit), caller)
         for instance in change.list_removed():
             self._registry.report_removal(instance, "it was deregistered")
-        return encode_writes(written)
+        session, names = encode_writes(written), self._node.engine.view.membership.directory.reachable_peers()
+        if written:
+            await self._node.copies.send_to_members(common.decode_session(session), names, EXTERNAL_SPREAD_TIMEOUT)
+        return session
 
     def describe(self, definition: Instance, node_id: str, registration_id: str) -> Instance:
         """Return a registration as this node lists it, or its definition if it is not listed yet."""

@@ -4,7 +4,7 @@ from functools import partial
 from typing import Any
 
 from gossip_grpc.common.instance_lists import find_weight_unit
-from gossip_grpc.errors import LocalError, NotFoundError
+from gossip_grpc.errors import LocalError, NotFoundError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import CheckStatus, Instance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
@@ -100,24 +100,23 @@ async def _set_maintenance(request: ConsulRequest, row: Row | None, subject: dic
 
 
 async def report(status: CheckStatus.ValueType, request: ConsulRequest) -> Result:
-    return _report(request, CheckOutcome(status, request.read_parameter("note")))
+    return await _report(request, CheckOutcome(status, request.read_parameter("note")))
 
 
 async def update_check(request: ConsulRequest) -> Result:
     update = definitions.parse_body(request.body, ("Status", "Output"))
-    return _report(
+    return await _report(
         request, CheckOutcome(definitions.read_status(update, folding.NO_RESULT), update.read("Output", str))
     )
 
 
-def _report(request: ConsulRequest, outcome: CheckOutcome) -> Result:
-    table = request.registry.state.table
+async def _report(request: ConsulRequest, outcome: CheckOutcome) -> Result:
     if outcome.status == folding.NO_RESULT:
         raise LocalError("Status is missing; report passing, warning or critical", field="Status")
     check = _find_check(request)
     if not check.heartbeat:
         raise LocalError(f"the check {check.id!r} has no TTL, so it takes no reports")
-    request.registry.step(partial(table.on_heartbeat, check, outcome))
+    await _calls(request).report(check, outcome)
     return Result()
 
 
@@ -126,6 +125,8 @@ def _find_check(request: ConsulRequest) -> OwnCheck:
     table = request.registry.state.table
     table.check_writable(is_urgent=True)
     if (check := table.checks.get(request.name)) is None:
+        if request.registry.state.publisher.awaits_file:
+            raise NotReadyError("the node is still reading its services file; retry shortly")
         hint = agent_reads.name_other_nodes(request, is_check=True)
         raise NotFoundError(f"Unknown check ID {request.name[:300]!r}; {hint}")
     _authorize(request, table.row_of(check).instance.service)

@@ -10,6 +10,7 @@ from gossip_grpc.node.discovery.external import ExternalChange
 from gossip_grpc.node.server.servicers.permanent import PermanentCalls
 from gossip_grpc.node.web.consul import definitions
 from gossip_grpc.node.web.consul.definitions import Fields
+from gossip_grpc.node.web.consul.queries import check_synced
 from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
 from gossip_grpc.node.web.consul.results import Result
 
@@ -86,6 +87,7 @@ def _begin_change(request: ConsulRequest, body: Fields) -> ExternalChange:
     if body.read("Datacenter", str) not in ("", request.datacenter):
         raise LocalError(f"the only datacenter is {request.datacenter!r}; omit Datacenter", field="Datacenter")
     request.registry.state.table.check_writable()
+    check_synced(request, needs_majority=True)  # a change starts from this node's copy
     return ExternalChange(request.node.engine, request.registry.catalog, body.read("Node", str), "Node")
 
 

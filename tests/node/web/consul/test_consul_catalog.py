@@ -10,7 +10,7 @@ from gossip_grpc.errors import LocalError
 from gossip_grpc.process.security.access import Role, format_entry, new_token
 from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
 from tests.support.levels import announce_level
-from tests.support.nodes import agree, cluster, config
+from tests.support.nodes import agree, cluster, config, copy_running_directory
 from tests.support.ports import stop_listening
 
 PASSING = {"TTL": "1h", "Status": "passing"}
@@ -236,3 +236,35 @@ async def test_a_node_does_not_leave_with_the_only_registration_of_another_machi
         await register(a, "db", Address=ELSEWHERE)
         await agree(a, b)
         b.registry.state.require_shared_registrations()
+
+
+async def test_maintenance_of_the_machine_also_covers_instances_with_a_connection_or_a_ttl(node):
+    await node.renew("web", 1)
+    async with node.register("web", 2):
+        await put(node, "agent/maintenance?enable=true")
+        assert not await node.resolve("web")
+        await put(node, "agent/maintenance?enable=false")
+        assert len(await node.resolve("web")) == 2
+
+
+async def test_a_reported_failure_is_on_disk_when_it_is_acknowledged(tmp_path):
+    async with Node(config(data_dir=str(tmp_path / "running"))) as node:
+        await node.wait_ready()
+        await register(node, Check=PASSING)
+        await node.heartbeat("web", 80, problem="broken")
+        copy_running_directory(tmp_path / "running", tmp_path / "crashed")
+    async with Node(config(data_dir=str(tmp_path / "crashed"))) as node:
+        await node.wait_ready()
+        assert (await get(node, "agent/checks")).document["service:web"]["Status"] == "critical"
+
+
+async def test_a_change_of_an_external_instance_starts_from_the_last_one_at_any_node():
+    async with cluster(3) as nodes:
+        for number, status in enumerate(["passing", "critical"] * 10):
+            check = {"CheckID": "ping", "ServiceID": "db", "Status": status}
+            await put(nodes[number % 3], "catalog/register", HOSTED | {"Check": check})
+            assert [len(list(node.registry.catalog.iter_instances())) for node in nodes] == [1] * 3
+            service = HOSTED["Service"] | {"Tags": [str(number)]}
+            await put(nodes[number % 3 - 1], "catalog/register", HOSTED | {"Service": service})
+            await agree(*nodes)
+            assert bool(await nodes[0].resolve("db")) == (status == "passing")
