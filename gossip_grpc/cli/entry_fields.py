@@ -13,7 +13,7 @@ lazy from gossip_grpc.process.config.rules import format_value
 
 FIELDS = ("key", "value", "ttl", "expires_at", "node_bound")
 
-_IGNORED_FIELDS = {"clock", "dot", "written_by", "written_at"}
+_IGNORED_FIELDS = {"clock", "version", "dot", "written_by", "written_at"}
 """The other fields of `kv get` and `kv list`, whose output can be loaded too."""
 
 _CONSUL_FIELDS = {"key", "flags", "value", "namespace", "partition"}
@@ -65,7 +65,9 @@ def convert_consul_entry(found: object) -> dict[str, Any]:
     """
     if not isinstance(found, dict):
         raise ValueError('it must be an object such as {"key": "a", "flags": 0, "value": "Yg=="}')
-    for name in sorted(found.keys() - (_CONSUL_API_FIELDS if "Key" in found else _CONSUL_FIELDS)):
+    # Other tools write Key and Value too, but as text, which can pass for base64. Only Consul adds ModifyIndex.
+    is_listing = "Key" in found and "ModifyIndex" in found
+    for name in sorted(found.keys() - (_CONSUL_API_FIELDS if is_listing else _CONSUL_FIELDS)):
         raise ValueError(f"{name[:80]!r} is not a field of `consul kv export`, which has key, flags and value")
     found = {name.lower(): value for name, value in found.items()}
     encoded = "" if found.get("value") is None else found["value"]

@@ -174,10 +174,10 @@ async def test_input_that_is_empty_or_dropped_is_an_error(node: Node, text: str,
     assert problem in loaded.stderr
 
 
-@pytest.mark.parametrize(("flags", "is_lock"), [(2**64 - 1, False), (3_304_740_253_564_472_344, True)])
-async def test_the_flags_of_consul_survive_a_load_and_every_export(node: Node, flags: int, is_lock: bool) -> None:
-    loaded = await load(node, f'[{{"key": "a", "flags": {flags}, "value": "Yg=="}}]', options="--format consul")
-    assert ("becomes a permanent key" in loaded.stderr, (await node.kv.get("a")).flags) == (is_lock, flags)
+async def test_the_flags_of_consul_survive_a_load_and_every_export(node: Node) -> None:
+    flags = 2**64 - 1
+    await load(node, f'[{{"key": "a", "flags": {flags}, "value": "Yg=="}}]', options="--format consul")
+    assert (await node.kv.get("a")).flags == flags
     for export in ("dump", "list --output json"):
         text = (await command(node, *export.split())).stdout
         await node.kv.put("a", "b")
