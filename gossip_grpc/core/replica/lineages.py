@@ -65,7 +65,7 @@ def add_flags(lineage: Lineage | None, clock: int, origin: Origin, flags: int) -
     return (lineage or Lineage(clock, origin))._replace(flags=flags) if flags else lineage
 
 
-def add_writer(lineage: Lineage | None, clock: int, origin: Origin, writer: str) -> Lineage | None:
+def add_called_node(lineage: Lineage | None, clock: int, origin: Origin, writer: str) -> Lineage | None:
     """Like `add_flags`, for the node that has forwarded a conditional write."""
     return (lineage or Lineage(clock, origin))._replace(writer=writer) if writer else lineage
 
