@@ -51,10 +51,15 @@ _NEEDS_SYNC = b"!"
 
 
 class ListedData(NamedTuple):
-    """The records that a listing shows: those of some kinds whose key has a prefix."""
+    """The records that a listing shows: those of some kinds whose key has a prefix.
+
+    Attributes:
+        narrowed: a longer prefix, and the still longer one that a key with it must have too.
+    """
 
     kinds: tuple[Kind, ...]
     prefix: str
+    narrowed: tuple[str, str] = ("", "")
 
     def includes(self, record: Record) -> bool:
         """Whether the listing could be wrong without a record."""
@@ -64,6 +69,7 @@ class ListedData(NamedTuple):
         return (
             isinstance(key, str)  # or else it is a window
             and key.startswith(self.prefix)
+            and key.startswith(self.narrowed[0]) == key.startswith(self.narrowed[1])
             and key.startswith(RESERVED_PREFIX) == self.prefix.startswith(RESERVED_PREFIX)
         )
 

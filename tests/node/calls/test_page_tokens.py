@@ -9,6 +9,7 @@ import pytest
 from google.protobuf.message_factory import GetMessageClass
 
 from gossip_grpc import Node
+from gossip_grpc.client import Check
 from gossip_grpc.client.operations.locks import acquire_lock
 from gossip_grpc.core.liveness.sync_state import SyncStatus
 from gossip_grpc.core.members.directory import PeerDirectory
@@ -64,6 +65,7 @@ async def write_everything(node):
         await node.set.add(name, "x", "y")
         await node.renew(name, 80, ttl=600)
         await node.start_maintenance(name, 81, reason="why")
+        await node.register_machine_check(Check(id=name, heartbeat=600))
 
 
 @pytest.mark.parametrize("name", PAGED)

@@ -336,7 +336,10 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
                         folding.with_registrations(one.instance, one.registrations) if is_detailed else one.instance,
                     )
 
-        found, token = await self._node.list_page(f"service {request.service}", request, items, _RECORDS)
+        # The keys of permanent registrations do not name their service, so the listing needs all of those.
+        prefix = f"{instances.PREFIX}{request.service.lower()}/" if request.service else instances.PREFIX
+        records = _RECORDS._replace(narrowed=(instances.PREFIX, prefix))
+        found, token = await self._node.list_page(f"service {request.service}", request, items, records)
         state = completeness.assess_list(
             self._node.engine,
             self._catalog,
