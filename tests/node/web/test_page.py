@@ -22,7 +22,7 @@ from tests.support.processes import DEADLINE, NodeProcess, agree
 from tests.support.samples import member
 
 MILLISECONDS = DEADLINE * 1000
-WHOLE_BYTES = 150_000
+WHOLE_BYTES = 160_000
 MANY_GONE = 500
 
 
