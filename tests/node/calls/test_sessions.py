@@ -14,7 +14,7 @@ from gossip_grpc.client import AsyncClient, Client, Dot, Entry, Origin, Session
 from gossip_grpc.client.calls import ClientCall
 from gossip_grpc.common.session_tokens import MAX_EXACT_DOTS
 from gossip_grpc.core.members.directory import PeerDirectory
-from gossip_grpc.core.model.lamport import MAX_CLOCK, MAX_SESSION_ADVANCE
+from gossip_grpc.core.model.lamport import LANES, MAX_CLOCK, MAX_SESSION_ADVANCE
 from gossip_grpc.errors import (
     DeadlineError,
     InvalidArgumentError,
@@ -165,7 +165,7 @@ async def test_a_write_is_ordered_after_the_clock_of_a_session_without_writes() 
     async with cluster() as c:
         clock = c.nodes[1].engine.store.clock.time = 2**60  # so that wall time does not decide
         c.second.adopt(Session(clock := clock + 100))
-        assert (await c.second.kv.put("a", "1")).clock == clock + 1
+        assert clock < (await c.second.kv.put("a", "1")).clock <= clock + 2 * LANES  # the next tick of its lane
 
 
 async def test_put_many_waits_for_a_session_and_returns_one_token() -> None:

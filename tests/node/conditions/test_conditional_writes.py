@@ -269,7 +269,7 @@ async def test_the_history_of_the_deciding_member_names_the_client_of_a_forwarde
         await agree(*nodes)
         await client.kv.create("login", "ann")
         (version,) = await nodes[0].kv.history("login")
-    assert (version.node_id, version.author.name) == ("n0", "desk")
+    assert (version.dot.origin.node_id, version.node_id, version.author.name) == ("n0", "n1", "desk")
 
 
 async def test_an_embedded_call_does_not_wait_to_be_found_for_longer_than_its_timeout(monkeypatch):

@@ -199,6 +199,7 @@ async def test_a_query_leaves_nothing_behind() -> None:
         def leftovers(node: Node) -> list[str]:
             queries = node.running.queries
             state = vars(queries.responders) | vars(queries.relay) | vars(queries)
+            del state["max_unread_bytes"]  # a limit
             return [name for name, held in state.items() if isinstance(held, dict | set | int) and held]
 
         await until(lambda: all(sorted(leftovers(node)) == ["_streams", "built_in"] for node in nodes))

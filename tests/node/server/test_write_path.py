@@ -51,8 +51,14 @@ WRITES = {
     "discovery.Heartbeat": WEB | {"port": 4},
     "discovery.StartMaintenance": WEB | {"port": 1, "reason": "why"},
     "discovery.EndMaintenance": WEB | {"port": 1},
+    "discovery.RegisterMachineCheck": {"check": {"id": "disk", "heartbeat": "3600s"}},
+    "discovery.DeregisterMachineCheck": {"id": "disk"},
 }
 """A request for each method. In this order, each changes something, except for Compact."""
+
+ADDING_NOTHING = {
+    f"discovery.{verb}" for verb in ("Deregister", "DeregisterScoped", "DeregisterMachineCheck", "Heartbeat")
+}
 
 SCHEMAS = {"kv": kv_pb2, "counter": counter_pb2, "set": set_pb2, "event": event_pb2, "discovery": discovery_pb2}
 METHODS = {
@@ -83,7 +89,7 @@ async def call(node, name):
 async def list_rejections(node):
     """Return the reason of each method's error, for the methods that would add data."""
     reasons = {}
-    for name in WRITES.keys() - {"discovery.Deregister", "discovery.DeregisterScoped", "discovery.Heartbeat"}:
+    for name in WRITES.keys() - ADDING_NOTHING:
         before = node.engine.store.live_count
         try:
             await call(node, name)
@@ -136,7 +142,7 @@ async def test_a_failing_disk_rejects_every_write(tmp_path):
             await until(lambda: node.storage.error)
             reasons = await list_rejections(node)
     assert set(reasons.values()) == {"DISK_FAILED"}
-    assert len(reasons) == len(WRITES) - 3
+    assert len(reasons) == len(WRITES) - len(ADDING_NOTHING)
 
 
 async def test_a_retiring_node_rejects_every_write():
@@ -145,4 +151,4 @@ async def test_a_retiring_node_rejects_every_write():
         node.running.copies.retirements.start(node.driver.now(), float("inf")).set_final(is_final=True)
         reasons = await list_rejections(node)
     assert set(reasons.values()) == {"STOPPING"}
-    assert len(reasons) == len(WRITES) - 3
+    assert len(reasons) == len(WRITES) - len(ADDING_NOTHING)

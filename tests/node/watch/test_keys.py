@@ -867,6 +867,7 @@ async def test_clients_and_embedded_nodes_watch_alike(node: Node) -> None:
                 put.token,
                 "",
                 put.happened_at,
+                version=session.clock,
             )
             assert (changed.kind, changed.old_value, changed.counter) == (CounterEventKind.CHANGED, 2, Counter("c", 3))
             assert (removed.kind, removed.key, removed.element) == (SetEventKind.REMOVED, "s", "x")
