@@ -3,12 +3,12 @@
 1. An owner that names a check also ends with that node, which could otherwise leave its keys held forever.
 2. The node follows an owner from before it asks for it, so that it misses no failure.
 3. A failure is final. The node repeats the release until a quorum has confirmed it, even if the check has recovered.
-4. The node finds its owners in its store after a restart, and then judges them by the present state of their checks.
+4. The node finds its owners in its store after a restart, and ends those whose checks have failed since its start.
 
 Ending an owner is an ordinary release, so a late or lost one can delay a failover, but never gives a key two owners.
 """
 
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Set
 
 
 class CheckedOwners:
@@ -37,8 +37,15 @@ class CheckedOwners:
         for check in checks:
             self._new.setdefault(check, set()).add(name)
 
-    def replace_stored(self, stored: Mapping[str, tuple[str, ...]]) -> None:
-        """Follow the store's owners, and those that were added since the last call. All others have ended."""
+    def replace_stored(self, stored: Mapping[str, tuple[str, ...]], missed: Set[str] = frozenset()) -> None:
+        """Follow the store's owners, and those that were added since the last call. All others have ended.
+
+        Args:
+            stored: the checks of each owner.
+            missed: the checks that have failed before the first call. An added owner may be younger than that failure.
+        """
+        added = {name for names in self._new.values() for name in names}
+        self.failed |= {name for name, checks in stored.items() if not missed.isdisjoint(checks)} - added
         self._stored, self._new = self._new, {}
         for name, checks in stored.items():
             for check in checks:

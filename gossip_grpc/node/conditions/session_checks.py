@@ -1,6 +1,7 @@
 """Ends the Consul sessions whose health checks fail. core/conditions/checked_owners.py has the rules."""
 
 import asyncio
+import math
 from contextlib import suppress
 
 from gossip_grpc.core.conditions.checked_owners import CheckedOwners
@@ -15,7 +16,8 @@ from gossip_grpc.node.discovery.registry import Registry
 SCAN_INTERVAL, FIRST_SCANS = 10.0, 3
 """Seconds between two searches for this node's sessions, and how many are made in sync although none was found.
 
-The first one waits as long, so that the services file has been read.
+The first one is made once the node is in sync and has applied its services file. It waits at most as long for that
+file, so that an invalid one does not keep sessions alive.
 """
 
 RETRY_DELAY = 1.0
@@ -29,7 +31,10 @@ class SessionChecks:
         self._node = node
         self._registry = registry
         self._writes = writes
-        self._has_failed = asyncio.Event()
+        self._has_news = asyncio.Event()
+        self._has_scanned = False
+        self._missed = set(filter(self.is_failing, registry.state.table.checks))  # failed before the first scan
+        node.driver.on_sync_change(lambda _old, _new: self._review_checks(set()))
         registry.on_checks_change.append(self._review_checks)
 
     def is_failing(self, check_id: str) -> bool:
@@ -37,35 +42,41 @@ class SessionChecks:
         check = self._registry.state.table.checks.get(check_id)
         return check is None or (check.has_result and check.result.last.status == CRITICAL)
 
-    def _review_checks(self) -> None:
-        if not self._registry.is_closed:
+    def _review_checks(self, changed: set[str]) -> None:
+        if self._registry.is_closed:
+            return
+        if changed:
             self.owners.review_checks()
-        if self.owners.failed:
-            self._has_failed.set()
+        if not self._has_scanned:
+            self._missed.update(filter(self.is_failing, changed))
+        if self.owners.failed or not self._has_scanned:
+            self._has_news.set()
 
     async def run(self) -> None:
         """Release the failed sessions, until the node stops."""
-        node, scans = self._node, 0
-        scan_at = node.driver.now() + SCAN_INTERVAL
+        node, scans, scan_at = self._node, 0, math.inf
         while True:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(RETRY_DELAY if self.owners.failed else scan_at - node.driver.now()):
-                    await self._has_failed.wait()
-            if node.driver.now() >= scan_at:
-                scan_at = node.driver.now() + SCAN_INTERVAL
-                if node.engine.sync_state.is_in_sync and (
-                    (scans := scans + 1) <= FIRST_SCANS or not self.owners.is_empty
-                ):
+            self._has_news.clear()
+            now, is_in_sync = node.driver.now(), node.engine.ready and node.engine.sync_state.is_in_sync
+            if is_in_sync and not self._has_scanned:
+                scan_at = min(scan_at, now + SCAN_INTERVAL) if self._registry.state.publisher.awaits_file else now
+            if now >= scan_at:
+                scan_at = now + SCAN_INTERVAL
+                if is_in_sync and ((scans := scans + 1) <= FIRST_SCANS or not self.owners.is_empty):
                     await self._scan_store()
             with suppress(ProtocolError):
                 for name in sorted(self.owners.failed):
                     await self._writes.decide(DecideRequest(owner=OwnerCall(action="RELEASE", name=name)), None)
                     self.owners.failed.discard(name)
-            self._has_failed.clear()
+            delay = RETRY_DELAY if self.owners.failed else min(SCAN_INTERVAL, scan_at - node.driver.now())
+            with suppress(TimeoutError):
+                async with asyncio.timeout(delay):
+                    await self._has_news.wait()
 
     async def _scan_store(self) -> None:
         stored = {}
         async for name, hold in scan_owners(self._node.engine):
             if (terms := decode_terms(hold.value)).checks and terms.node == self._node.config.node_id:
                 stored[name] = terms.checks
-        self.owners.replace_stored(stored)
+        self.owners.replace_stored(stored, self._missed)
+        self._has_scanned, self._missed = True, set()

@@ -27,9 +27,15 @@ class HostName(NamedTuple):
 
 
 async def follow_host_name(
-    describe: Callable[[], HostName], slots: asyncio.Semaphore, changed: Callable[[str], None]
+    describe: Callable[[], HostName],
+    slots: asyncio.Semaphore,
+    changed: Callable[[str], None],
+    finished: Callable[[], None],
 ) -> None:
-    """Resolve an instance's name until cancelled, and report each new IP address. A failure keeps the last one."""
+    """Resolve an instance's name until cancelled, and report each new IP address. A failure keeps the last one.
+
+    `finished` is called after each lookup, whether or not it has succeeded.
+    """
     while True:
         found: list[str] = []
         with suppress(OSError):
@@ -37,6 +43,7 @@ async def follow_host_name(
                 found = await look_up(describe().name, 1)
         if (usable := _select_addresses(describe(), found)) and describe().ip not in usable:
             changed(min(usable, key=lambda address: (":" in address, address)))
+        finished()
         await asyncio.sleep(REFRESH_INTERVAL if describe().ip else RETRY_INTERVAL)
 
 

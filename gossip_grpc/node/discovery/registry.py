@@ -49,7 +49,8 @@ class Registry:
     Attributes:
         waits: woken for the lower-case name of each service that may have changed, and with an empty name for any
             service, machine or member. All are woken when the sync status changes, and when the node stops.
-        on_checks_change: called after each input that has changed the table, to read the states of its checks.
+        on_checks_change: called after each input that has changed the table or the status of a check, with the IDs of
+            the checks that were added or removed, or have a new status.
     """
 
     def __init__(
@@ -63,7 +64,7 @@ class Registry:
     ) -> None:
         self.distances = ZoneDistances(driver, zone)
         self.waits = Waits()
-        self.on_checks_change: list[Callable[[], None]] = []
+        self.on_checks_change: list[Callable[[set[str]], None]] = []
         self._write = write
         self._driver = driver
         self._timer: asyncio.Handle | None = None
@@ -73,6 +74,7 @@ class Registry:
         self.catalog = self.state.catalog
         self._tasks: dict[Hashable, _Tasks] = {}  # by instance, by the ID of a row, or for the registry itself
         self._lookup_slots = asyncio.Semaphore(MAX_LOOKUPS)
+        self._looked_up: dict[str, tuple[Row, str]] = {}  # by row ID, the host name for which a lookup has finished
         self._failing: set[LocalInstance | str] = set()  # last logged as unhealthy
         self._change_events: dict[LocalInstance, asyncio.Event] = {}
         self._limiter = CheckRateLimiter()
@@ -124,8 +126,9 @@ class Registry:
                 self._follow_instance(held)
             for registration_id in (changed := self.state.publisher.take_changed_ids()):
                 self._follow_row(registration_id)
-            for listener in self.on_checks_change if changed else ():
-                listener()
+            changed_checks = self.state.table.take_changed_checks()
+            for listener in self.on_checks_change if changed or changed_checks else ():
+                listener(changed_checks)
             for service in self.catalog.take_changed_services():
                 self.waits.wake(service)
             self._set_timer(self.state.deadline())
@@ -252,19 +255,29 @@ class Registry:
         table, wanted = self.state.table, cast("_Wanted", {})
         if (row := table.find_row(registration_id)) is None or self.is_closed:
             self._failing.discard(registration_id)
+            self._looked_up.pop(registration_id, None)
             self._update_tasks(registration_id, {})
             return
         address = row.instance.address if row.id else table.address
+        if self._looked_up.get(row.id) != (row, address):
+            self._looked_up.pop(row.id, None)
+        may_probe = bool(address)
         if is_host_name(address):
+            may_probe = bool(row.instance.ip) or row.id in self._looked_up  # an earlier probe could only fail
+
+            def finished() -> None:
+                if row.id not in self._looked_up:
+                    self._looked_up[row.id] = row, address
+                    self._follow_row(row.id)
 
             def describe() -> HostName:
                 return HostName(address, row.instance.ip, row.stored.is_from_local_caller)
 
             wanted[_LOOKUP] = (
                 (row, address),
-                partial(self._start_lookup, describe, lambda ip, _: table.on_host_resolved(row, ip)),
+                partial(self._start_lookup, describe, lambda ip, _: table.on_host_resolved(row, ip), finished),
             )
-        for check in row.checks.values() if address else ():
+        for check in row.checks.values() if may_probe else ():
             if check.kind not in ("heartbeat", folding.MAINTENANCE_KIND):
                 wanted[check.id] = (
                     (check, address, row.instance.port),
@@ -277,9 +290,14 @@ class Registry:
             self._log_health(registration_id, judged)
 
     def _start_lookup(
-        self, describe: Callable[[], HostName], resolved: Callable[[str, float], None]
+        self,
+        describe: Callable[[], HostName],
+        resolved: Callable[[str, float], None],
+        finished: Callable[[], None] = lambda: None,
     ) -> asyncio.Task[None]:
-        following = partial(follow_host_name, describe, self._lookup_slots, lambda ip: self.step(partial(resolved, ip)))
+        following = partial(
+            follow_host_name, describe, self._lookup_slots, lambda ip: self.step(partial(resolved, ip)), finished
+        )
         return self._driver.background.run("resolving host names", following)
 
     def _start_instance_check(self, held: LocalInstance, plan: CheckPlan) -> asyncio.Task[None]:

@@ -67,6 +67,7 @@ class Table:
         self._deadlines = Deadlines()
         self._changed_rows: dict[str, None] = {}
         self._changed_endpoints: dict[str, None] = {}
+        self._changed_checks: set[str] = set()
 
     def find_row(self, registration_id: str) -> Row | None:
         """Return a row, or for an empty ID the machine."""
@@ -85,6 +86,11 @@ class Table:
         """Return the IDs of the rows that have changed or ended since the last call, and their endpoints."""
         changed = list(self._changed_rows), list(self._changed_endpoints)
         self._changed_rows, self._changed_endpoints = {}, {}
+        return changed
+
+    def take_changed_checks(self) -> set[str]:
+        """Return the IDs of the checks that were added or removed, or have a new status, even an unpublished one."""
+        changed, self._changed_checks = self._changed_checks, set()
         return changed
 
     # Time
@@ -238,6 +244,7 @@ class Table:
             if old is not None:
                 self._detach(old)
             self.checks[check.id] = row.checks[check.id] = check
+            self._changed_checks.add(check.id)
             self._save(rows.CHECK_ROW + check.id, None if stored.is_from_file else stored)
             self._note_change(row)
         self._deadlines.cancel((check.id, _GIVE_UP))  # a restarted process gets the whole time to become healthy
@@ -275,6 +282,8 @@ class Table:
 
     def on_result(self, check: OwnCheck, result: Result, now: float) -> None:
         """Apply a new state of a check."""
+        if not check.has_result or result.status != check.result.last.status:
+            self._changed_checks.add(check.id)
         check.result.last = result
         if not check.has_result:
             check.has_result, check.result = True, PacedResult(result)
@@ -344,6 +353,7 @@ class Table:
     def _detach(self, check: OwnCheck) -> None:
         row = self.row_of(check)
         del self.checks[check.id], row.checks[check.id]
+        self._changed_checks.add(check.id)
         for name in _EXPIRY, _GIVE_UP, _PUBLISH:
             self._deadlines.cancel((check.id, name))
         self._note_change(row)

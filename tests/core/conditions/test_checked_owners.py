@@ -87,3 +87,10 @@ def test_an_owner_is_forgotten_once_the_store_has_lacked_it_twice():
         owners.replace_stored({})
         emptiness.append(owners.is_empty)
     assert emptiness == [False, True]
+
+
+def test_a_missed_failure_ends_only_the_owners_of_an_earlier_run():
+    owners = CheckedOwners(lambda _: False)
+    owners.add("younger", ("disk",))
+    owners.replace_stored({"older": ("web", "disk"), "younger": ("disk",), "other": ("web",)}, {"disk"})
+    assert owners.failed == {"older"}

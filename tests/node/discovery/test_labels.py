@@ -18,7 +18,7 @@ from tests.node.discovery.test_consumers import ask_dns, ask_http, query
 from tests.node.discovery.test_discovery import seen
 from tests.node.discovery.test_dns import data
 from tests.support.levels import announce_level
-from tests.support.nodes import agree, cluster, config
+from tests.support.nodes import agree, cluster, config, until
 from tests.support.timing import shorten
 
 HOST = {"address": "192.0.2.7"}
@@ -154,6 +154,28 @@ async def test_a_name_of_another_machine_never_stands_for_a_forbidden_address(no
 
 
 @pytest.mark.usefixtures("names")
+async def test_a_probe_waits_for_the_first_lookup_of_its_host_name(tmp_path, monkeypatch):
+    is_asked, may_answer = asyncio.Event(), asyncio.Event()
+
+    async def look_up(host, port):
+        is_asked.set()
+        await may_answer.wait()
+        return [f"127.0.0.1:{port}"]
+
+    monkeypatch.setattr(host_lookups, "look_up", look_up)
+    async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
+        file, port = tmp_path / "services.toml", server.sockets[0].getsockname()[1]
+        file.write_text(f'[[service]]\nname = "db"\nport = {port}\naddress = "localhost"\ncheck.target = "tcp://"\n')
+        async with Node(config(services_file=str(file))) as node:
+            await is_asked.wait()
+            await asyncio.sleep(0.1)
+            [check] = node.registry.state.table.checks.values()
+            assert not check.has_result
+            may_answer.set()
+            await until(lambda: check.has_result)
+            assert check.result.last.output == f"connected to 127.0.0.1:{port}"
+
+
 async def test_a_services_file_has_the_labels(tmp_path):
     table = '[[service]]\nname = "db"\naddress = "db.example"\nid = "main"\nweight = 5\nmetadata = {v = "15"}\nport = '
     (file := tmp_path / "services.toml").write_text(f"{table}1\n")

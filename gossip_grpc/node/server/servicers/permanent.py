@@ -9,7 +9,7 @@ from typing import Any
 
 from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT
 from gossip_grpc.core.model.records import Kind, Record
-from gossip_grpc.errors import LocalError, NotFoundError
+from gossip_grpc.errors import LocalError, NotFoundError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, DiscoveryServiceRegisterResponse, Instance, Maintenance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
@@ -116,6 +116,8 @@ class PermanentCalls:
         """Return a row that the caller may change, or for an empty ID the machine. Raises ProtocolError."""
         self._table.check_writable(is_urgent=True)  # a node that is joining has not loaded its table yet
         if (row := self._table.find_row(registration_id)) is None:
+            if self._registry.state.publisher.awaits_file:
+                raise NotReadyError("the node has not applied its services file yet; try again shortly")
             raise NotFoundError(f"Unknown service ID {registration_id[:300]!r}; call the node where it was registered")
         self._require_rights(caller, [row])
         return row

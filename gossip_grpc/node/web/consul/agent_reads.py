@@ -8,7 +8,7 @@ from http import HTTPStatus
 from xxhash import xxh3_64_hexdigest
 
 from gossip_grpc.common.instance_lists import find_weight_unit
-from gossip_grpc.errors import NotFoundError
+from gossip_grpc.errors import NotFoundError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.node.discovery import folding, listing
 from gossip_grpc.node.discovery.entries import ClaimedEntry, PermanentEntry
@@ -95,6 +95,7 @@ def find_registration(request: ConsulRequest, registration_id: str, *, is_write:
     else:
         found = next((one for one in _iter_claimed(request) if one.id == registration_id), None)
     if found is None:
+        _check_ready(request, needs_file=True)
         raise NotFoundError(f"Unknown service ID {registration_id[:300]!r}; {name_other_nodes(request)}")
     if not is_write:
         request.authorize(
@@ -118,9 +119,11 @@ def name_other_nodes(request: ConsulRequest, *, is_check: bool = False) -> str:
     return f"call the node where it was registered{': ' if names else ''}{', '.join(sorted(names)[:10])}"
 
 
-def _check_ready(request: ConsulRequest) -> None:
+def _check_ready(request: ConsulRequest, *, needs_file: bool = False) -> None:
     if not request.node.engine.ready:  # it has not loaded its table yet
         raise request.node.engine.view.lifecycle.not_ready_error()
+    if needs_file and request.registry.state.publisher.awaits_file:
+        raise NotReadyError("the node has not applied its services file yet; try again shortly")
 
 
 def _list_readable(request: ConsulRequest) -> list[Registration]:

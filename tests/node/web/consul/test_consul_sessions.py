@@ -12,12 +12,14 @@ from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.peer_pb2 import DecideRequest, OwnerCall
 from gossip_grpc.node.conditions import listing_hashes, session_checks, session_names
 from gossip_grpc.node.conditions.step_messages import decode_owner_call
+from gossip_grpc.node.discovery import services_file
 from gossip_grpc.node.web.consul import transactions
 from gossip_grpc.process.security.access import Role, format_entry
 from tests.node.copies.test_copies import cut_off, heal
 from tests.node.web.consul.calls import block, get, put, send, wait_for
 from tests.support.levels import announce_level
 from tests.support.nodes import agree, cluster, config, until
+from tests.support.timing import shorten
 
 
 async def create(node: Node, token: str = "", **fields: object) -> str:
@@ -124,17 +126,61 @@ async def test_a_session_ends_when_its_check_fails_even_briefly(node: Node, chan
     ]
 
 
-async def test_a_restarted_node_still_ends_the_sessions_of_its_checks(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
-    monkeypatch.setattr(session_checks, "SCAN_INTERVAL", 0.2)
+async def test_a_session_ends_when_its_check_fails_before_its_recovery_is_published(node: Node) -> None:
+    await put(node, "agent/check/register", {"Name": "disk", "TTL": "1h", "Status": "passing"})
+    for change in ("fail", "pass", "fail", "pass"):
+        await put(node, f"agent/check/{change}/disk")
+    one = await create(node, Checks=["disk"])
+    waiting = await block(node, f"session/info/{one}?", await get(node, f"session/info/{one}"))
+    for change in ("fail", "pass"):
+        await put(node, f"agent/check/{change}/disk")
+    assert (await waiting).document == []
+
+
+async def test_a_restarted_node_still_ends_the_sessions_of_its_checks(tmp_path: Path) -> None:
     async with Node(config(data_dir=str(tmp_path))) as node:
         await put(node, "agent/check/register", {"Name": "disk", "TTL": "1h", "Status": "passing"})
         one = await create(node, Checks=["disk"])
     async with Node(config(data_dir=str(tmp_path))) as node:
         waiting = await block(node, f"session/info/{one}?", await wait_for(node, f"session/info/{one}"))
-        await put(node, "agent/check/fail/disk")
+        for change in ("fail", "pass"):
+            await put(node, f"agent/check/{change}/disk")
         assert (await waiting).document == []
+
+
+@pytest.mark.parametrize("change", ["fail", "deregister"])
+async def test_a_failure_counts_while_a_restarted_node_awaits_its_services_file(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, change: str
+) -> None:
+    shorten(monkeypatch, services_file, "FILE_POLL_INTERVAL", 0.01)
+    monkeypatch.setattr(session_checks, "SCAN_INTERVAL", 3600)
+    file, disk = tmp_path / "services.toml", {"Name": "disk", "TTL": "1h", "Status": "passing"}
+    file.write_text(valid := '[[service]]\nname = "web"\nid = "web"\nport = 1\ncheck = { heartbeat = "1h" }\n')
+    async with Node(config(data_dir=str(tmp_path / "data"), services_file=str(file))) as node:
+        await until(lambda: not node.registry.state.publisher.awaits_file)
+        await put(node, "agent/check/register", disk)
+        await put(node, "agent/check/pass/service:web")
+        one, of_file = await create(node, Checks=["disk"]), await create(node, Checks=["service:web"])
+    restarted = Node(config(data_dir=str(tmp_path / "data"), services_file=str(file)))
+    is_readable = asyncio.Event()
+
+    async def read_late(_: object) -> str:
+        await is_readable.wait()
+        return valid
+
+    monkeypatch.setattr(services_file.ServicesFile, "_read_file", read_late)
+    async with restarted as node:
+        waiting = await block(node, f"session/info/{one}?", await wait_for(node, f"session/info/{one}"))
+        assert (await send(node, "GET", "agent/service/web")).status >= 500
+        assert (await send(node, "PUT", "agent/check/register", disk | {"ServiceID": "web"})).status >= 500
+        await put(node, f"agent/check/{change}/disk")
+        await put(node, "agent/check/register", disk)
+        await put(node, "agent/check/pass/disk")
+        younger = await create(node, Checks=["disk"])
+        is_readable.set()
+        assert (await waiting).document == []
+        assert {found["ID"] for found in (await get(node, "session/list")).document} == {of_file, younger}
+        assert (await send(node, "GET", "agent/service/other")).status == 404
 
 
 async def test_a_transaction_waits_for_room_for_its_result(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
