@@ -212,7 +212,8 @@ def test_a_bar_is_shown_on_a_terminal_only(small: str, monkeypatch: pytest.Monke
 
 
 def test_invariants_are_checked_at_the_end_without_a_check_action(tmp_path: Path) -> None:
-    text = "cluster 2 links=off\nat 1s cut n1 | n2\nat 2s n1 put a 1\nat 2s n2 put a 2\nat 3s heal\nend 20s\n"
+    text = "cluster 2 links=off clock=logical\nat 1s cut n1 | n2\nat 2s n1 put a 1\nat 2s n2 put a 2\n"
+    text += "at 3s heal\nend 20s\n"
     path = written(tmp_path, text)
     assert loaded("--scenario", path)["failures"] == []
     with faults.plant_fault("tie-by-arrival"):
