@@ -10,6 +10,7 @@ from pathlib import Path
 
 import pytest
 
+from gossip_grpc.core.broadcast import RECENT_TTL
 from gossip_grpc.core.crdt.members import member_of
 from gossip_grpc.core.engine import Engine, EngineSettings
 from gossip_grpc.core.liveness.reconfiguration import VotersProbe
@@ -1667,3 +1668,14 @@ def test_a_restored_node_in_a_cluster_catches_up_and_loses_nothing() -> None:
     assert sums(cluster, "n") == {17}
     assert set(cluster.values("x").values()) == {"lost on disk"}
     assert set(cluster.values("y").values()) == {"since"}
+
+
+def test_the_cache_of_broadcasts_follows_the_free_memory_and_expires() -> None:
+    cluster = grown(2)
+    engine = cluster.engines["n0"]
+    engine.scale_broadcast_cache(0.0)
+    for _ in range(16):
+        cluster.act("n0", lambda engine, now: engine.writes.put("key", bytes(500_000), now))
+    assert 500_000 < engine.broadcast.memory_bytes < 6_000_000
+    engine.expire_broadcast_cache(cluster.now + RECENT_TTL + 1)
+    assert engine.broadcast.memory_bytes < 500_000

@@ -159,11 +159,11 @@ class RunningNode:
         self.vitals.on_loop_lag.append(lambda _: budget.sweep_caches(time.monotonic()))
 
     def _expire_broadcasts(self) -> None:
-        self.engine.broadcast.expire_cache(self.driver.now())
+        self.engine.expire_broadcast_cache(self.driver.now())
         self.driver.stamps.expire(RECENT_TTL)
 
     def _scale_buffers(self, fraction: float) -> None:
-        self.engine.broadcast.scale_cache(fraction)
+        self.engine.scale_broadcast_cache(fraction)
         self.queries.max_unread_bytes = int(max(fraction, 1 / 16) * asking.MAX_UNREAD_BYTES)
 
     def _on_resize(self) -> None:
