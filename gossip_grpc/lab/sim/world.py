@@ -28,12 +28,12 @@ from gossip_grpc.lab.sim.history import ACKNOWLEDGED, DOWN, PAUSED, ClientHistor
 from gossip_grpc.lab.sim.host import NO_DEADLINE, SimulatedHost, address_of
 from gossip_grpc.lab.sim.links import SimulatedNetwork
 from gossip_grpc.lab.sim.scenario import CATALOG_VERBS, SERVICE_VERBS, ClusterSpec, Schedule, StartMode
-from gossip_grpc.lab.sim.services import SimulatedServices
 from gossip_grpc.lab.sim.sites.network import SiteNetwork
 from gossip_grpc.lab.sim.stats import SimulationStats
 from gossip_grpc.lab.sim.trace import TraceRecorder
 from gossip_grpc.node.peers.links import Dial, DiscardChannels, MessageRejected, WriteFrames
 from gossip_grpc.node.peers.protocol import Exchange, Output, PeerProtocol
+lazy from gossip_grpc.lab.sim.services import SimulatedServices
 lazy from gossip_grpc.lab.sim.sites import calls, links, tcp
 lazy from gossip_grpc.lab.sim.sites.links import SiteLinks
 lazy from gossip_grpc.lab.sim.sites.tcp import SimulatedTcp
