@@ -20,6 +20,7 @@ from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.lab.sim import host as host_module
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
+from gossip_grpc.node.discovery import catalog
 from tests.core.conditions.scenarios import act, decide, wait_until
 
 HOUR, DAY = 3_600, 86_400
@@ -137,6 +138,7 @@ def measure_objects(roots, excluded):
 def test_forty_periods_of_steady_use_leave_nothing_behind(profile, step, period, monkeypatch, record_property):
     monkeypatch.setattr(host_module, "Limits", lambda **limits: Limits(max_data_bytes=MAX_DATA_BYTES, **limits))
     monkeypatch.setattr(broadcast, "MAX_RECENT_RECORDS", 50)
+    monkeypatch.setattr(catalog, "MAX_RECENT_CHANGES", 10)
     monkeypatch.setattr(lock_decider, "MAX_PAST_HOLDERS", 10)
     shop, samples = Shop(profile, step, 40 * period), {}
     for number in range(1, 41):

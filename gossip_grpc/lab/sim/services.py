@@ -126,6 +126,9 @@ class SimulatedRegistry:
         if self.engine.leaving:
             self.state.close()
         self.registrations.take_changes()
+        self.state.publisher.take_changed_ids()
+        self.state.table.take_changed_checks()
+        self.state.catalog.take_changed_services()
         self._with_ttl |= self._list_ttls()
         if self.is_serving:
             self.last_served = self._world.now
