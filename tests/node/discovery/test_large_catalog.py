@@ -5,8 +5,8 @@ import json
 import random
 import signal
 from collections import Counter
-from contextlib import suppress
-from urllib.request import urlopen
+from contextlib import closing, suppress
+from http.client import HTTPConnection, HTTPException
 
 import pytest
 
@@ -58,11 +58,10 @@ class Company:
         """Return a response of Consul's API; None unless it is a success."""
 
         def get():
-            with (
-                suppress(OSError),
-                urlopen(f"http://{self.hosts[name].address}:8500/v1/{path}", timeout=30) as response,
-            ):
-                return json.load(response)
+            with suppress(OSError, HTTPException), closing(HTTPConnection(self.hosts[name].address, 8500, 30)) as link:
+                link.request("GET", f"/v1/{path}")
+                with link.getresponse() as response:
+                    return json.load(response) if response.status == 200 else None
 
         return await asyncio.to_thread(get)
 
