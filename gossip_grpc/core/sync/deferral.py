@@ -74,4 +74,4 @@ def _subject_of(record: Record) -> Hashable:
     slot = record.slot
     if record.kind is Kind.SET_ELEMENT:
         return tuple(slot[:2])
-    return slot[0] if isinstance(slot, tuple) else slot  # type: ignore[no-any-return]
+    return slot[0] if isinstance(slot, tuple) else slot  # type: ignore[no-any-return]  # a slot is untyped

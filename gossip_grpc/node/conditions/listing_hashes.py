@@ -27,5 +27,5 @@ async def hash_versions(store: Store, prefixes: Sequence[str], seed: int) -> int
                 records = filter(lambda record: decode_hold(record).holder == BINDING, records)
             digest.update("".join([f"{one.slot} {one.clock} {one.origin.node_id} " for one in records]).encode())
             if len(keys) == KEYS_PER_STEP:
-                await asyncio.sleep(0)
+                await asyncio.sleep(0)  # lets other calls run during a long listing
     return digest.intdigest()

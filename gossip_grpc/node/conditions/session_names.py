@@ -56,4 +56,4 @@ async def scan_owners(engine: Engine, prefix: str = "") -> AsyncIterator[tuple[s
             name, hold = record.slot.removeprefix(LOCK_PREFIX), decode_hold(record)
             if hold.holder == OWNER and engine.conditions.keys.is_claimed(name):
                 yield name, hold
-        await asyncio.sleep(0)
+        await asyncio.sleep(0)  # lets other calls run during a long listing
