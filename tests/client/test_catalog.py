@@ -94,12 +94,12 @@ async def test_an_id_selects_one_of_two_roles_on_a_port(client):
     assert [one.id for one in await list_registrations(client)] == ["write"]
 
 
-async def test_a_check_of_the_machine_applies_to_its_permanent_registrations(client):
+async def test_a_check_of_the_machine_applies_to_registrations_of_every_kind(client):
     await client.register_permanently("api", 1)
     await client.renew("api", 2)
     await client.register_machine_check(beat("disk"))
     assert await client.heartbeat(check_id="disk", problem="full")
-    assert [one.port for one in await client.resolve("api")] == [2]
+    assert await client.resolve("api") == []
     result = CheckResult("disk", "", "heartbeat", CheckStatus.CRITICAL, "full", "")
     assert [one async for one in client.list_machine_checks()] == [MachineCheck("a", result)]
     assert [await client.deregister_machine_check("disk") for _ in range(2)] == [True, False]
