@@ -1,15 +1,16 @@
 """External registrations, such as a hosted database: plain records under a name that no member has.
 
-Any node writes them, nobody checks them, and they outlive all nodes. Of two concurrent changes of one registration, the
-later one wins.
+Nobody checks them, and they outlive all nodes. A change starts from one node's copy of a machine, and writes the
+machine's record with any other. A condition on that record thus tells whether the copy was current.
 """
 
 from collections.abc import Sequence
 from copy import copy
+from typing import NamedTuple
 
 from gossip_grpc.common.parsing import has_controls
 from gossip_grpc.core.engine import Engine
-from gossip_grpc.core.model.records import Record
+from gossip_grpc.core.model.atomic_batches import MAX_ATOMIC_BYTES, MAX_ATOMIC_KEYS
 from gossip_grpc.core.replica.feature_level import require_current_level
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LimitError, LocalError
@@ -22,19 +23,37 @@ from gossip_grpc.node.discovery.table import MAX_CHECKS, MAX_MACHINE_CHECKS
 MAX_NAME_LENGTH = 255
 
 
+class Batch(NamedTuple):
+    """The next writes of a change, which become visible together.
+
+    Attributes:
+        removed: the registrations that they end.
+        is_last: whether they complete the change.
+    """
+
+    puts: list[PutEntry]
+    deletes: list[str]
+    removed: list[Instance]
+    is_last: bool
+
+
+def check_name(name: str, field: str) -> str:
+    """Return the name of an external machine, or raise LocalError if it is invalid."""
+    if not name or len(name) > MAX_NAME_LENGTH or "/" in name or has_controls(name):
+        raise LocalError(
+            f"{field} is {name[:80]!r}; expected up to {MAX_NAME_LENGTH} printable characters, without /", field=field
+        )
+    return name
+
+
 class ExternalChange:
-    """A change of one external machine and its registrations, which `commit` writes as a whole.
+    """A change of one external machine and its registrations. Making it again after a part was written completes it.
 
     Attributes:
         records: by ID, with the machine under the empty one, as they will be.
     """
 
-    def __init__(self, engine: Engine, catalog: Catalog, name: str, field: str = "external_node") -> None:
-        if not name or len(name) > MAX_NAME_LENGTH or "/" in name or has_controls(name):
-            raise LocalError(
-                f"{field} is {name[:80]!r}; expected up to {MAX_NAME_LENGTH} printable characters, without /",
-                field=field,
-            )
+    def __init__(self, engine: Engine, catalog: Catalog, name: str) -> None:
         self._engine = engine
         self._name = name
         self._before = {id_: one.stored for id_, one in catalog.list_external(name).get(name.lower(), {}).items()}
@@ -52,7 +71,7 @@ class ExternalChange:
     def put_registration(self, registration_id: str, stored: StoredRegistration) -> None:
         """Add a valid registration, or replace its definition. Its checks stay."""
         if "" not in self.records:
-            self.put_machine(ExternalMachine(address=stored.instance.address))
+            self.put_machine(ExternalMachine(address=stored.instance.address, is_implicit=True))
         new, machine = copy(stored), self.records[""]
         if new.has_node_address:
             new.instance.address = instances.check_host(machine.machine.address, "the address")
@@ -60,6 +79,7 @@ class ExternalChange:
         if (old := self.records.get(registration_id)) is not None:
             new.checks.extend(old.checks)
         self.records[registration_id] = new
+        self._update_implicit_machine()
 
     def put_check(self, registration_id: str, check: CheckResult) -> None:
         """Add or replace a check of a registration, or for an empty ID of the machine."""
@@ -80,8 +100,17 @@ class ExternalChange:
         """Remove a registration, or for an empty ID the machine with all of them."""
         if registration_id:
             self.records.pop(registration_id, None)
+            self._update_implicit_machine()
         else:
             self.records.clear()
+
+    def _update_implicit_machine(self) -> None:
+        if not _is_implicit(self.records.get("")):
+            return
+        if self.records.keys() == {""}:  # no native call could remove it later
+            self.records.clear()
+        elif stated := [name for name, one in self.records.items() if name and not one.has_node_address]:
+            self.put_machine(ExternalMachine(address=self.records[min(stated)].instance.address, is_implicit=True))
 
     def list_affected_services(self) -> set[str]:
         """Return the services that the caller must be allowed to register. An empty name stands for all.
@@ -91,31 +120,36 @@ class ExternalChange:
         found = set()
         for name in self._list_changed():
             old, new = self._before.get(name), self.records.get(name)
-            if name or old is not None or (new is not None and new.checks):
+            if name or (old is not None and not _is_implicit(old)) or (new is not None and new.checks):
                 found |= {one.instance.service for one in (old, new) if one is not None}
         return found
 
-    def list_removed(self) -> list[Instance]:
-        return [one.instance for name, one in self._before.items() if name and name not in self.records]
+    def draft_batch(self) -> Batch:
+        """Return as many of the writes as fit into an atomic batch. Raises ProtocolError if the change is invalid."""
+        store = self._engine.store
+        if not (changed := self._list_changed()):
+            return Batch([], [], [], is_last=True)
+        require_current_level(store, "an external registration")
+        is_growing = self.records.keys() - self._before.keys()
+        if is_growing and any(name.lower() == self._name.lower() for name in store.members()):
+            raise LocalError(f"{self._name} is a member; register its services at that node, or use another name")
+        machine = self.records.get("") or self._before.get("") or _build_unknown_machine(self._name)
+        batch, size = Batch([self._draft_put("", machine)], [], [], is_last=True), machine.ByteSize()
+        for count, name in enumerate(filter(None, changed), 2):
+            size += 0 if (new := self.records.get(name)) is None else new.ByteSize()
+            if count > MAX_ATOMIC_KEYS or (count > 2 and size > MAX_ATOMIC_BYTES):
+                return batch._replace(is_last=False)
+            if new is None:
+                batch.deletes.append(instances.key_of_external(self._name, name))
+                batch.removed.append(self._before[name].instance)
+            else:
+                batch.puts.append(self._draft_put(name, new))
+        if not self.records:
+            batch.deletes.append(batch.puts.pop().key)
+        return batch
 
-    def commit(self, now: float) -> list[Record]:
-        """Write the change. Raises ProtocolError, and then writes nothing."""
-        store, changed = self._engine.store, self._list_changed()
-        if self.records.keys() - self._before.keys():
-            require_current_level(store, "an external registration")
-            if any(name.lower() == self._name.lower() for name in store.members()):
-                raise LocalError(f"{self._name} is a member; register its services at that node, or use another name")
-        if self.records and "" not in changed and "" in self.records and any(name in self.records for name in changed):
-            changed.append("")  # so that the machine outlasts a concurrent removal, like the registration
-        keys = {name: instances.key_of_external(self._name, name) for name in changed}
-        puts = [
-            PutEntry(key, self.records[name].SerializeToString(deterministic=True))
-            for name, key in keys.items()
-            if name in self.records
-        ]
-        return self._engine.writes.apply_batch(
-            puts, [key for name, key in keys.items() if name not in self.records], now
-        )
+    def _draft_put(self, name: str, record: StoredRegistration) -> PutEntry:
+        return PutEntry(instances.key_of_external(self._name, name), record.SerializeToString(deterministic=True))
 
     def _list_changed(self) -> list[str]:
         return [
@@ -125,6 +159,15 @@ class ExternalChange:
     def _edit(self, name: str) -> StoredRegistration:
         edited = self.records[name] = copy(self.records[name])
         return edited
+
+
+def _is_implicit(machine: StoredRegistration | None) -> bool:
+    return machine is not None and machine.machine.is_implicit and not machine.checks
+
+
+def _build_unknown_machine(name: str) -> StoredRegistration:
+    """Without voters, a registration may outlast the concurrent removal of its machine."""
+    return StoredRegistration(instance=Instance(node_id=name), machine=ExternalMachine(is_implicit=True))
 
 
 def _set_checks(record: StoredRegistration, checks: Sequence[CheckResult]) -> None:

@@ -21,7 +21,6 @@ from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegi
 from gossip_grpc.node.discovery import folding, instances, listing
 from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.entries import ClaimedEntry, Entry, PermanentEntry, Standing
-from gossip_grpc.node.discovery.external import ExternalChange
 from gossip_grpc.node.discovery.publishing import Publisher
 from gossip_grpc.node.discovery.registrations import Registrations
 from gossip_grpc.node.discovery.table import Table, keep_all
@@ -165,7 +164,7 @@ class RegistryState:
     def deregister(self, instance: Instance, node_id: str | None, now: float) -> list[Record]:
         """End an instance's registrations at one node, or at all if `node_id` is None, and return the writes.
 
-        If the instance has an ID, only those with that ID end.
+        If the instance has an ID, only those with that ID end. External registrations belong to no node, and stay.
 
         Raises:
             ProtocolError: the node cannot write now, or the services file of a running node lists the instance.
@@ -188,9 +187,7 @@ class RegistryState:
             self.table.check_writable(is_urgent=True)
         written = self.registrations.deregister(instance, node_id, now)
         for entry in found:
-            if entry.is_external:
-                written += self._remove_external(entry)
-            elif entry.node_id != own:
+            if not entry.is_external and entry.node_id != own:
                 written += self.fence_permanent(entry)
         for row in own_rows:
             self.table.remove(row, "it was deregistered")
@@ -204,15 +201,6 @@ class RegistryState:
         old = self.catalog.find_entry(f"{entry.endpoint}/{entry.node_id}")
         fenced = [entry, old] if isinstance(old, ClaimedEntry) and old.is_copy else [entry]
         written = [self.writer.write_fence(one, StoredFence(holders=one.stamps)) for one in fenced]
-        self._driver.report_removal(entry.instance, "it was deregistered")
-        return written
-
-    def _remove_external(self, entry: PermanentEntry) -> list[Record]:
-        change = ExternalChange(self._engine, self.catalog, entry.instance.node_id)
-        change.remove(entry.id)
-        if change.records.keys() == {""} and not change.records[""].checks:  # no native call could remove it later
-            change.remove("")
-        written = self._driver.apply_write(change.commit)
         self._driver.report_removal(entry.instance, "it was deregistered")
         return written
 

@@ -317,10 +317,13 @@ class ExternalMachine(_message.Message):
     ID_FIELD_NUMBER: _builtins.int
     METADATA_FIELD_NUMBER: _builtins.int
     TAGGED_ADDRESSES_FIELD_NUMBER: _builtins.int
+    IS_IMPLICIT_FIELD_NUMBER: _builtins.int
     address: _builtins.str
     """An IP address or a host name. May be empty."""
     id: _builtins.str
     """Its ID."""
+    is_implicit: _builtins.bool
+    """Whether nobody has described it. It then has the address of an instance, and ends with its last one."""
     @_builtins.property
     def metadata(self) -> _containers.ScalarMap[_builtins.str, _builtins.str]:
         """Its metadata."""
@@ -336,10 +339,11 @@ class ExternalMachine(_message.Message):
         id: _builtins.str = ...,
         metadata: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
         tagged_addresses: _abc.Mapping[_builtins.str, _builtins.str] | None = ...,
+        is_implicit: _builtins.bool = ...,
     ) -> None: ...
     _HasFieldArgType: _TypeAlias = _Never  # noqa: Y015
     def HasField(self, field_name: _HasFieldArgType) -> _builtins.bool: ...
-    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "id", b"id", "metadata", b"metadata", "tagged_addresses", b"tagged_addresses"]  # noqa: Y015
+    _ClearFieldArgType: _TypeAlias = _typing.Literal["address", b"address", "id", b"id", "is_implicit", b"is_implicit", "metadata", b"metadata", "tagged_addresses", b"tagged_addresses"]  # noqa: Y015
     def ClearField(self, field_name: _ClearFieldArgType) -> None: ...
     def WhichOneof(self, oneof_group: _Never) -> None: ...
 

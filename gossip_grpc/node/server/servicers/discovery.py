@@ -19,6 +19,7 @@ from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_g
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
 from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.calls.page_tokens import ListedData
+from gossip_grpc.node.conditions.forwarding import ConditionalWrites
 from gossip_grpc.node.conditions.lock_messages import check_name
 from gossip_grpc.node.discovery import (
     check_plans,
@@ -40,9 +41,10 @@ from gossip_grpc.node.fleet.service_lists import ServiceWatches
 from gossip_grpc.node.peers.urgent import DISK_WAIT_TIMEOUT
 from gossip_grpc.node.server.access import callers
 from gossip_grpc.node.server.running_node import RunningNode
+from gossip_grpc.node.server.servicers.external import ExternalCalls
 from gossip_grpc.node.server.servicers.maintenance import end_maintenance, start_maintenance
 from gossip_grpc.node.server.servicers.owners import InstanceOwners, PeerDiscoveryServicer
-from gossip_grpc.node.server.servicers.permanent import PermanentCalls, check_reachable, encode_writes
+from gossip_grpc.node.server.servicers.permanent import PermanentCalls, check_reachable, encode_writes, merge_sessions
 from gossip_grpc.node.wire import common
 from gossip_grpc.node.wire.common import encode_duration
 from gossip_grpc.process.security.access import matches_service
@@ -80,13 +82,14 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         peers: serves the calls that other nodes forward to this one.
     """
 
-    def __init__(self, node: RunningNode, registry: Registry) -> None:
+    def __init__(self, node: RunningNode, registry: Registry, writes: ConditionalWrites) -> None:
         self._node = node
         self._registry = registry
         self._distances = registry.distances
         self._catalog = registry.catalog
         self._watches = ServiceWatches(node, registry)
         self._permanent = PermanentCalls(node, registry)
+        self._external = ExternalCalls(node, registry, writes)
         self.peers = PeerDiscoveryServicer(node, registry)
         self._owners = InstanceOwners(node, registry, self.peers)
         node.driver.on_sync_change(self._on_sync_change)
@@ -176,7 +179,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
             raise LocalError(
                 "an external instance needs an address, and has no check and no hold", field="external_node"
             )
-        return await self._permanent.register_external(request.external_node, stored, context)
+        return await self._external.register(request.external_node, stored, context)
 
     @contextmanager
     def _logging_rejection(self, registration: discovery_pb2.Registration) -> Iterator[None]:
@@ -240,7 +243,9 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         self, request: discovery_pb2.DiscoveryServiceDeregisterRequest, context: Any
     ) -> discovery_pb2.DiscoveryServiceDeregisterResponse:
         instance = await self._parse_instance(request, context)
-        return discovery_pb2.DiscoveryServiceDeregisterResponse(**await self._deregister_instance(instance, None))
+        return discovery_pb2.DiscoveryServiceDeregisterResponse(
+            **await self._deregister_instance(instance, None, context)
+        )
 
     async def DeregisterScoped(
         self, request: discovery_pb2.DiscoveryServiceDeregisterScopedRequest, context: Any
@@ -253,7 +258,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         instance = await self._parse_instance(request, context)
         node_id = (request.node_id or self._node.engine.store.origin.node_id) if is_of_node else None
         return discovery_pb2.DiscoveryServiceDeregisterScopedResponse(
-            **await self._deregister_instance(instance, node_id)
+            **await self._deregister_instance(instance, node_id, context)
         )
 
     async def _parse_instance(self, request: Any, context: Any) -> discovery_pb2.Instance:
@@ -263,18 +268,25 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         await self._catch_up_briefly(request, context)
         return discovery_pb2.Instance(service=service, address=address, port=port, id=getattr(request, "id", ""))
 
-    async def _deregister_instance(self, instance: discovery_pb2.Instance, node_id: str | None) -> dict[str, Any]:
+    async def _deregister_instance(
+        self, instance: discovery_pb2.Instance, node_id: str | None, context: Any
+    ) -> dict[str, Any]:
         """Deregister an instance at one node, or at all if `node_id` is None. Returns the fields of the response."""
         endpoint = instances.endpoint_of(instance)
         is_permanent = any(one.instance.is_permanent for one in self._catalog.list_entries(endpoint))
         written = self._registry.step(partial(self._registry.state.deregister, instance, node_id))
+        external = await self._external.deregister(instance, node_id, context)
         remaining = (one for one in self._catalog.list_entries(endpoint) if listing.is_counted(self._catalog, one))
         listed_at = sorted(
             {one.instance.node_id for one in remaining if instance.id in ("", instances.id_of(one.instance))}
         )
         if is_permanent:  # after a crash it would return permanently, whereas any other registration ends by itself
             await self._permanent.wait_durable()
-        return {"found": bool(written), "session": encode_writes(written), "listed_at": listed_at}
+        return {
+            "found": bool(written or external),
+            "session": merge_sessions([encode_writes(written), *external]),
+            "listed_at": listed_at,
+        }
 
     async def Resolve(
         self, request: discovery_pb2.DiscoveryServiceResolveRequest, context: Any

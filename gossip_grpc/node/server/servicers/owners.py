@@ -25,8 +25,7 @@ from gossip_grpc.node.discovery.table import keep_all, keep_maintenance
 from gossip_grpc.node.peers.channels import CHANGE_REGISTRATION
 from gossip_grpc.node.peers.member_calls import MemberCallError
 from gossip_grpc.node.server.running_node import RunningNode
-from gossip_grpc.node.server.servicers.permanent import PermanentCalls, build_checks
-from gossip_grpc.node.wire import common
+from gossip_grpc.node.server.servicers.permanent import PermanentCalls, build_checks, merge_sessions
 
 FORWARD_TIMEOUT = 2.0
 """Seconds for which a call waits for another node, unless that is more than half of its client's time."""
@@ -251,6 +250,4 @@ def _raise_first_error(outcomes: list[Outcome | ProtocolError]) -> None:
 
 
 def _merge_sessions(session: common_pb2.Session, outcomes: list[Outcome | ProtocolError]) -> common_pb2.Session:
-    found = [session, *(one.session for one in outcomes if isinstance(one, Outcome) and one.found)]
-    dots = [dot for one in found for dot in common.decode_session(one).dots]
-    return common.encode_session(dots, max(one.clock for one in found)) if dots else session
+    return merge_sessions([session, *(one.session for one in outcomes if isinstance(one, Outcome) and one.found)])

@@ -1,4 +1,4 @@
-"""Changes this node's permanent registrations, and external ones, for a client of the native API or of Consul's.
+"""Changes this node's permanent registrations for a client of the native API or of Consul's.
 
 Each method checks the caller's rights for all that the change affects, and returns once the change is on the disk.
 """
@@ -11,11 +11,10 @@ from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT
 from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.errors import LocalError, NotFoundError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import common_pb2
-from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, DiscoveryServiceRegisterResponse, Instance, Maintenance
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance, Maintenance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
 from gossip_grpc.node.discovery import check_plans, instances, rows
 from gossip_grpc.node.discovery.default_address import own_address
-from gossip_grpc.node.discovery.external import ExternalChange
 from gossip_grpc.node.discovery.folding import severity_of
 from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.probes import Result
@@ -26,9 +25,6 @@ from gossip_grpc.node.server.access import callers
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.maintenance import end_maintenance
 from gossip_grpc.node.wire import common
-
-EXTERNAL_SPREAD_TIMEOUT = 0.5
-"""Seconds that a change of an external machine waits for the other nodes, whose next change starts from their copy."""
 
 
 def check_reachable(given: str, caller_address: str | None, field: str) -> str:
@@ -47,6 +43,12 @@ def encode_writes(written: Sequence[Record]) -> common_pb2.Session:
         return common_pb2.Session()
     last = max(written, key=lambda one: (one.origin, one.sequence))
     return common.encode_session([last.dot], last.clock)
+
+
+def merge_sessions(sessions: Sequence[common_pb2.Session]) -> common_pb2.Session:
+    """Return one token for the writes of some tokens, of which there must be at least one."""
+    dots = [dot for one in sessions for dot in common.decode_session(one).dots]
+    return common.encode_session(dots, max(one.clock for one in sessions)) if dots else sessions[0]
 
 
 def build_checks(
@@ -121,29 +123,6 @@ class PermanentCalls:
             raise NotFoundError(f"Unknown service ID {registration_id[:300]!r}; call the node where it was registered")
         self._require_rights(caller, [row])
         return row
-
-    async def register_external(
-        self, name: str, stored: StoredRegistration, caller: Any
-    ) -> DiscoveryServiceRegisterResponse:
-        registration_id = instances.id_of(stored.instance)
-        change = ExternalChange(self._node.engine, self._registry.catalog, name)
-        change.put_registration(registration_id, stored)
-        session = await self.commit_external(change, caller)
-        return DiscoveryServiceRegisterResponse(
-            instance=self.describe(stored.instance, name, registration_id), session=session
-        )
-
-    async def commit_external(self, change: ExternalChange, caller: Any) -> common_pb2.Session:
-        self._node.guard.require_any_registration(caller)
-        for service in change.list_affected_services():
-            self._node.guard.require_registration(caller, service)
-        written = await self.apply(lambda _: self._node.apply_write(change.commit), caller)
-        for instance in change.list_removed():
-            self._registry.report_removal(instance, "it was deregistered")
-        session, names = encode_writes(written), self._node.engine.view.membership.directory.reachable_peers()
-        if written:
-            await self._node.copies.send_to_members(common.decode_session(session), names, EXTERNAL_SPREAD_TIMEOUT)
-        return session
 
     def describe(self, definition: Instance, node_id: str, registration_id: str) -> Instance:
         """Return a registration as this node lists it, or its definition if it is not listed yet."""

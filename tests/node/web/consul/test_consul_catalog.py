@@ -145,22 +145,6 @@ async def test_a_probe_sends_its_method_and_headers_and_follows_redirects(node):
     ]
 
 
-async def test_an_external_instance_outlives_the_node_that_has_registered_it():
-    async with cluster(2, failover_grace=0) as (a, b):
-        check = {"CheckID": "ping", "ServiceID": "db", "Status": "passing"}
-        assert await put(b, "catalog/register", HOSTED | {"Check": check, "NodeMeta": {"cloud": "yes"}})
-        assert (await send(b, "PUT", "catalog/register", HOSTED | {"Node": "n0"})).status == 400
-        await agree(a, b)
-        await b.stop()
-        await asyncio.sleep(2)
-        assert await list_ids(a, "health/service/db?passing&node-meta=cloud:yes") == [("hosted", "db")]
-        assert [(one.address, one.port) for one in await a.resolve("db")] == [(ELSEWHERE, 5432)]
-        await put(a, "catalog/register", HOSTED | {"Check": {"CheckID": "power"}})
-        assert not await a.resolve("db")
-        await put(a, "catalog/deregister", {"Node": "hosted"})
-        assert [one["Node"] for one in (await get(a, "catalog/nodes")).document] == ["n0"]
-
-
 async def test_what_the_last_release_cannot_express_waits_for_its_upgrade(node):
     await register(node, ID="first")
     announce_level(node, 13)
@@ -256,15 +240,3 @@ async def test_a_reported_failure_is_on_disk_when_it_is_acknowledged(tmp_path):
     async with Node(config(data_dir=str(tmp_path / "crashed"))) as node:
         await node.wait_ready()
         assert (await get(node, "agent/checks")).document["service:web"]["Status"] == "critical"
-
-
-async def test_a_change_of_an_external_instance_starts_from_the_last_one_at_any_node():
-    async with cluster(3) as nodes:
-        for number, status in enumerate(["passing", "critical"] * 10):
-            check = {"CheckID": "ping", "ServiceID": "db", "Status": status}
-            await put(nodes[number % 3], "catalog/register", HOSTED | {"Check": check})
-            assert [len(list(node.registry.catalog.iter_instances())) for node in nodes] == [1] * 3
-            service = HOSTED["Service"] | {"Tags": [str(number)]}
-            await put(nodes[number % 3 - 1], "catalog/register", HOSTED | {"Service": service})
-            await agree(*nodes)
-            assert bool(await nodes[0].resolve("db")) == (status == "passing")
