@@ -15,11 +15,12 @@ from gossip_grpc.core.engine import Engine
 from gossip_grpc.core.model.records import Kind, Lease
 from gossip_grpc.core.replica.feature_level import require_current_level
 from gossip_grpc.errors import LimitError, LocalError, NotReadyError, Reason
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredHeartbeat, StoredRegistration
 from gossip_grpc.node.discovery import instances, old_records, rows
-from gossip_grpc.node.discovery.check_plans import seconds_of
+from gossip_grpc.node.discovery.check_plans import plan_check, seconds_of
 from gossip_grpc.node.discovery.deadlines import Deadlines
-from gossip_grpc.node.discovery.folding import CRITICAL, MAINTENANCE_KIND, NO_RESULT
+from gossip_grpc.node.discovery.folding import CRITICAL, MAINTENANCE_KIND, NO_RESULT, severity_of
 from gossip_grpc.node.discovery.host_names import is_host_name
 from gossip_grpc.node.discovery.pacing import PacedResult
 from gossip_grpc.node.discovery.probes import MAX_OUTPUT_LENGTH, Result
@@ -42,6 +43,20 @@ def keep_all(check: OwnCheck) -> bool:  # noqa: ARG001  the signature of `Keeps`
 
 def keep_maintenance(check: OwnCheck) -> bool:
     return check.kind == MAINTENANCE_KIND
+
+
+def build_checks(
+    registration_id: str, checks: Sequence[Check], place: Instance, caller_address: str
+) -> list[StoredCheck]:
+    """Validate the checks of the instance at a place, and give them their default IDs. Raises LocalError."""
+    if len(checks) > MAX_CHECKS:
+        raise LocalError(
+            f"there are {len(checks)} checks; at most {MAX_CHECKS} are allowed", field="registration.checks"
+        )
+    named = rows.name_checks(registration_id, list(checks))
+    for check in named:
+        plan_check(check, place.address, place.port, caller_address)
+    return [StoredCheck(check=check, caller_address=caller_address) for check in named]
 
 
 class Table:
@@ -162,12 +177,17 @@ class Table:
             self.remove_check(check)
         return check is not None
 
-    def on_heartbeat(self, check: OwnCheck, result: Result, now: float) -> None:
-        """Apply an instance's own report for a check with a `heartbeat`."""
+    def on_heartbeat(self, check: OwnCheck, result: Result, now: float) -> bool:
+        """Apply an instance's own report for a check with a `heartbeat`, and return whether the status is worse.
+
+        The response to such a report must wait for the disk, or a crash would revive the instance.
+        """
         self.check_writable(is_urgent=True)
+        is_worse = severity_of(result.status) > severity_of(check.result.last.status)
         result = Result(result.status, result.output[:MAX_OUTPUT_LENGTH])
         self.on_result(check, result, now)
         self._await_heartbeat(check, now)
+        return is_worse
 
     def check_writable(self, *, is_urgent: bool = False) -> None:
         """Raise ProtocolError unless the table may change now. An urgent change is accepted while the disk fails."""

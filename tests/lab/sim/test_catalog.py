@@ -19,6 +19,8 @@ CATALOG_FAULTS = {
     "start-distrusts-heartbeats": ("missing", "restart-between-heartbeats"),
     "old-record-not-written": ("rollback", "rollback-and-upgrade"),
     "table-outlasts-a-rollback": ("tables", "rollback-and-upgrade"),
+    "heartbeat-reaches-one-node": ("missing", "heartbeats-for-two-nodes"),
+    "late-definition-registers": ("tables", "definition-after-a-deregistration"),
 }
 """For each planted fault: the check that finds it, and a schedule in which it shows."""
 

@@ -4,11 +4,20 @@ from typing import Any
 
 from gossip_grpc.core.model.records import CURRENT_LEVEL
 from gossip_grpc.lab.planting import Patch
-from gossip_grpc.node.discovery import folding, listing, old_records, publishing, rows, standing, table_start
+from gossip_grpc.node.discovery import (
+    folding,
+    forwarding,
+    listing,
+    old_records,
+    publishing,
+    rows,
+    standing,
+    table_start,
+)
 from gossip_grpc.node.discovery.entries import PermanentEntry, Standing
 from gossip_grpc.node.discovery.presence import Presence
 from gossip_grpc.node.discovery.rows import Row
-from gossip_grpc.node.discovery.table import Table
+from gossip_grpc.node.discovery.table import Table, keep_all
 
 
 def address_identifies_a_registration() -> list[Patch]:
@@ -95,6 +104,29 @@ def table_outlasts_a_rollback() -> list[Patch]:
     return [(table_start, "CURRENT_LEVEL", CURRENT_LEVEL - 1)]
 
 
+def heartbeat_reaches_one_node() -> list[Patch]:
+    """A heartbeat renews only the first registration of its instance."""
+    route = forwarding.route_heartbeat
+
+    def route_to_first(state: Any, instance: Any, check_id: str) -> tuple[list[forwarding.Owned], str]:
+        owners, check_id = route(state, instance, check_id)
+        return owners[:1], check_id
+
+    return [(forwarding, "route_heartbeat", route_to_first)]
+
+
+def late_definition_registers() -> list[Patch]:
+    """A forwarded definition brings back a registration that has ended meanwhile."""
+    apply_change = forwarding.apply_change
+
+    def create(table: Table, change: Any, now: float) -> forwarding.Applied:
+        if change.HasField("definition") and change.id not in table.rows:
+            table.register(change.id, change.definition.registration, [], keep_all, now)
+        return apply_change(table, change, now)
+
+    return [(forwarding, "apply_change", create)]
+
+
 PLANTS = (
     address_identifies_a_registration,
     fences_end_no_row,
@@ -106,4 +138,6 @@ PLANTS = (
     members_change_no_list,
     old_record_not_written,
     table_outlasts_a_rollback,
+    heartbeat_reaches_one_node,
+    late_definition_registers,
 )

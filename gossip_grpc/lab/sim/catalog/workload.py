@@ -1,16 +1,19 @@
 """Plays the clients and the instances of permanent registrations, on the registries of `services.py`.
 
-A heartbeat goes straight to the node of its registration, which is what forwarding amounts to.
+An instance sends each heartbeat to any node. That node forwards it, like a new definition, with some delay.
 """
 
+import random
 from contextlib import suppress
+from functools import partial
 
 from google.protobuf.duration_pb2 import Duration
 
 from gossip_grpc.core.model.records import CURRENT_LEVEL
 from gossip_grpc.errors import ProtocolError
-from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance
-from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
+from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, CheckResult, Instance
+from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import ForwardedDefinition, StoredCheck, StoredRegistration
+from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import PeerDiscoveryServiceChangeRequest as ChangeRequest
 from gossip_grpc.lab.sim.catalog import last_release, truth
 from gossip_grpc.lab.sim.catalog.checks import CatalogCheck
 from gossip_grpc.lab.sim.catalog.truth import Name, Outage, Registered, Truth
@@ -18,7 +21,7 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.scenario import Action
 from gossip_grpc.lab.sim.services import SimulatedRegistry, SimulatedServices
 from gossip_grpc.lab.sim.world import World
-from gossip_grpc.node.discovery import instances
+from gossip_grpc.node.discovery import forwarding, instances
 from gossip_grpc.node.discovery.folding import CRITICAL, PASSING
 from gossip_grpc.node.discovery.probes import Result
 from gossip_grpc.node.discovery.rows import OwnCheck
@@ -27,6 +30,9 @@ from gossip_grpc.process.config import addresses
 
 _STEP = 1.0
 """Seconds between two looks at the probes, the heartbeats and the lists."""
+
+_FORWARD_SECONDS = 0.01, 1.5
+"""The time that a forwarded message takes. Gossip is often faster."""
 
 
 class CatalogWorkload:
@@ -40,6 +46,8 @@ class CatalogWorkload:
         self._serving: dict[str, SimulatedRegistry | None] = {}
         self._announced: set[SimulatedRegistry] = set()
         self._due: dict[OwnCheck, float] = {}
+        self._heartbeats: dict[Name, float] = {}  # when each process sends its next one
+        self._random = random.Random(f"forwarding {world.seed}")
         world.after_input.append(self._follow_process)
         world.events.at(_STEP / 2, self._step)
 
@@ -75,10 +83,33 @@ class CatalogWorkload:
         if has_heartbeat:
             check = Check(id=name.id, heartbeat=Duration(seconds=truth.HEARTBEAT_TTL))
         row = registry.state.table.register(name.id, stored, [StoredCheck(check=check)], keep_maintenance, registry.now)
+        self._record_registration(name, row.stored.stamp)
+        change = ChangeRequest(definition=ForwardedDefinition(registration=stored, checks=[check]))
+        self._forward(registry, forwarding.route_definition(registry.state, stored.instance, name.id), change)
+
+    def _record_registration(self, name: Name, stamp: int) -> None:
         before, replaced_at = self.truth.registered.get(name), self._world.now
         if before is not None and before.is_certain and not before.is_ending:
             replaced_at = before.replaced_at
-        self.truth.registered[name] = Registered(row.stored.stamp, replaced_at)
+        self.truth.registered[name] = Registered(stamp, replaced_at)
+
+    def _forward(self, sender: SimulatedRegistry, owners: list[forwarding.Owned], change: ChangeRequest) -> None:
+        world = self._world
+        for one in owners:
+            receiver = self._serving.get(one.node_id)
+            if receiver is not None and not world.network.is_cut(sender.host.name, one.node_id):
+                delay = 0.0 if receiver is sender else self._random.uniform(*_FORWARD_SECONDS)
+                world.events.at(world.now + delay, partial(self._receive, receiver, one.address_change(change)))
+
+    def _receive(self, registry: SimulatedRegistry, change: ChangeRequest) -> None:
+        if not registry.is_serving or registry.is_last_release:
+            return
+        name, table = Name.from_id(registry.host.name, change.id), registry.state.table
+        with suppress(ProtocolError):
+            forwarding.apply_change(table, change, registry.now)
+            if change.HasField("definition") and name in self.truth.registered and name.id in table.rows:
+                self._record_registration(name, table.rows[name.id].stored.stamp)
+        self._commit(registry)
 
     def _deregister(self, registry: SimulatedRegistry, name: Name) -> None:
         state, instance, registered = registry.state, _describe(registry.host, name), self.truth.registered
@@ -111,22 +142,33 @@ class CatalogWorkload:
             self._follow_process(host)
             if (registry := self._serving[host.name]) is not None and not registry.is_last_release:
                 self._run_instances(registry)
+        self._send_heartbeats()
         self.check.run()
 
     def _run_instances(self, registry: SimulatedRegistry) -> None:
         table, now, has_reported = registry.state.table, self._world.now, False
         for check in list(table.checks.values()):
-            name = Name.from_id(registry.host.name, check.id)
-            is_running = name.process not in self.truth.failed_at
-            if now < self._due.setdefault(check, now + truth.PROBE_SECONDS) or (check.heartbeat and not is_running):
-                continue
-            self._due[check] = now + (truth.HEARTBEAT_INTERVAL if check.heartbeat else truth.PROBE_INTERVAL)
-            report = table.on_heartbeat if check.heartbeat else table.on_result
-            with suppress(ProtocolError):
-                report(check, Result(PASSING) if is_running else Result(CRITICAL, "refused"), registry.now)
-            has_reported = True
+            process = Name.from_id(registry.host.name, check.id).process
+            if check.heartbeat:
+                self._heartbeats.setdefault(process, now + truth.PROBE_SECONDS)
+            elif now >= self._due.setdefault(check, now + truth.PROBE_SECONDS):
+                self._due[check], has_reported = now + truth.PROBE_INTERVAL, True
+                result = Result(CRITICAL, "refused") if process in self.truth.failed_at else Result(PASSING)
+                with suppress(ProtocolError):
+                    table.on_result(check, result, registry.now)
         if has_reported:
             self._commit(registry)
+
+    def _send_heartbeats(self) -> None:
+        now, nodes = self._world.now, [one for one in self._serving.values() if one and not one.is_last_release]
+        for process, due in self._heartbeats.items():
+            if now < due or process in self.truth.failed_at or not nodes:
+                continue
+            self._heartbeats[process], called = now + truth.HEARTBEAT_INTERVAL, self._random.choice(nodes)
+            instance = _describe(self._world.hosts[process.node or called.host.name], process)
+            with suppress(ProtocolError):
+                owners, check_id = forwarding.route_heartbeat(called.state, instance, "")
+                self._forward(called, owners, ChangeRequest(heartbeat=CheckResult(id=check_id, status=PASSING)))
 
     def _follow_process(self, host: SimulatedHost) -> None:
         """Record when a node stops and begins to serve."""

@@ -1,14 +1,9 @@
-"""Takes a native call about an instance to every running node that has a permanent registration of it.
-
-A native call names a service, an address and a port, and may reach any node. A registration never moves: its
-heartbeats, its changed definition and its maintenance go to its node, whose table is the only one that can apply them.
-"""
+"""Takes a native call about an instance to the nodes that `discovery/forwarding.py` selects."""
 
 import asyncio
-from collections.abc import Sequence
 from copy import copy
 from functools import partial
-from typing import Any, NamedTuple
+from typing import Any
 
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, RemoteError
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, peer_discovery_pb2_grpc
@@ -16,28 +11,18 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, CheckResult, Instance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import ForwardedDefinition, StoredRegistration
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import PeerDiscoveryServiceChangeRequest as ChangeRequest
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import PeerDiscoveryServiceChangeResponse as Outcome
-from gossip_grpc.node.discovery import entries, folding, instances, listing, maintenance
-from gossip_grpc.node.discovery.entries import ClaimedEntry
-from gossip_grpc.node.discovery.probes import MAX_OUTPUT_LENGTH, REMOTE_CALLER, Result
+from gossip_grpc.node.discovery import folding, forwarding, instances
+from gossip_grpc.node.discovery.forwarding import Owned
+from gossip_grpc.node.discovery.probes import MAX_OUTPUT_LENGTH, Result
 from gossip_grpc.node.discovery.registry import Registry
-from gossip_grpc.node.discovery.rows import Row
-from gossip_grpc.node.discovery.table import keep_all, keep_maintenance
+from gossip_grpc.node.discovery.table import keep_maintenance
 from gossip_grpc.node.peers.channels import CHANGE_REGISTRATION
 from gossip_grpc.node.peers.member_calls import MemberCallError
 from gossip_grpc.node.server.running_node import RunningNode
-from gossip_grpc.node.server.servicers.permanent import PermanentCalls, build_checks, merge_sessions
+from gossip_grpc.node.server.servicers.permanent import PermanentCalls, merge_sessions
 
 FORWARD_TIMEOUT = 2.0
 """Seconds for which a call waits for another node, unless that is more than half of its client's time."""
-
-
-class _Owned(NamedTuple):
-    """A registration of a node, or with an empty `id` its machine."""
-
-    node_id: str
-    id: str
-    service: str
-    checks: Sequence[CheckResult]
 
 
 class PeerDiscoveryServicer(peer_discovery_pb2_grpc.PeerDiscoveryServiceServicer):
@@ -57,47 +42,10 @@ class PeerDiscoveryServicer(peer_discovery_pb2_grpc.PeerDiscoveryServiceServicer
         return await self.apply_change(request)
 
     async def apply_change(self, change: ChangeRequest) -> Outcome:
-        table = self._table
-        table.check_writable(is_urgent=True)
-        if (row := table.find_row(change.id)) is None or row.instance.service.lower() != change.service.lower():
-            return Outcome()
-        is_found = True
-        match change.WhichOneof("change"):
-            case "heartbeat":
-                check = row.checks.get(change.heartbeat.id)
-                if check is None or not check.heartbeat:
-                    return Outcome()
-                await self._calls.report(check, Result(change.heartbeat.status, change.heartbeat.output))
-            case "definition":
-                await self._redefine(row, change.definition)
-            case "maintenance_reason":
-                reason = maintenance.check_reason(change.maintenance_reason)
-                await self._calls.apply(partial(table.start_maintenance, row, reason))
-            case "ends_maintenance":
-                is_found = await self._calls.apply(lambda _: table.end_maintenance(row))
-        return Outcome(found=is_found, session=self._calls.read_session(row.id))
-
-    async def _redefine(self, row: Row, definition: ForwardedDefinition) -> None:
-        """A row keeps its place, and also its checks if only a client on this machine could define the new ones."""
-        stored = copy(definition.registration)
-        entries.check_instance(stored.instance)
-        if row.stored.file or instances.endpoint_of(stored.instance) != row.endpoint:
-            return
-        stored.has_node_address, stored.is_from_local_caller = (
-            row.stored.has_node_address,
-            row.stored.is_from_local_caller,
-        )
-        try:
-            built, keeps = build_checks(row.id, definition.checks, row.instance, REMOTE_CALLER), keep_maintenance
-        except LocalError:
-            built, keeps = [], keep_all
-        if any(one is not row for one in self._table.list_affected(row.id, built)):
-            built, keeps = [], keep_all
-        own = {one.id: one.stored for one in row.checks.values()}
-        built = [
-            own[one.check.id] if one.check.id in own and own[one.check.id].check == one.check else one for one in built
-        ]
-        await self._calls.apply(partial(self._table.register, row.id, stored, built, keeps))
+        applied = self._registry.step(partial(forwarding.apply_change, self._table, change))
+        if applied.needs_disk:
+            await self._calls.wait_durable()
+        return Outcome(found=True, session=self._calls.read_session(change.id)) if applied.is_found else Outcome()
 
 
 class InstanceOwners:
@@ -120,9 +68,9 @@ class InstanceOwners:
         )
         registration_id = instance.id or next(unnamed, instances.id_of(instance))  # the node's address may have changed
         await self._calls.register(registration_id, stored, checks, keep_maintenance, caller)
-        others = [one for one in self._list_owned(instance) if one.node_id != self._name and one.id == registration_id]
+        others = forwarding.route_definition(self._state, instance, registration_id)
         definition = ForwardedDefinition(registration=stored, checks=checks)
-        outcomes = await self._send(self._select_running(others), ChangeRequest(definition=definition), caller)
+        outcomes = await self._send(others, ChangeRequest(definition=definition), caller)
         return discovery_pb2.DiscoveryServiceRegisterResponse(
             instance=self._calls.describe(instance, self._name, registration_id),
             session=_merge_sessions(self._calls.read_session(registration_id), outcomes),
@@ -137,28 +85,11 @@ class InstanceOwners:
             ProtocolError: the instance has no such check or several, or no node that has it responds.
         """
         self._state.table.check_writable(is_urgent=True)  # a node that is joining or leaving cannot tell
-        found = self._select_running(self._list_machine(self._name) if instance is None else self._list_owned(instance))
-        beating = [
-            (one, check.id)
-            for one in found
-            for check in one.checks
-            if check.kind == "heartbeat" and check_id in ("", check.id)
-        ]
-        if not beating:
-            if instance is not None and (found or self._has_running_holder(instance)):
-                raise LocalError("the instance has no such heartbeat check; register it permanently with one")
-            return None
-        nearest = [pair for pair in beating if pair[0].node_id == self._name] or beating
-        if len({(one.id, name) for one, name in nearest}) > 1:
-            field = "id" if len({one.id for one, _ in nearest}) > 1 else "check_id"
-            raise LocalError(f"the instance has several heartbeat checks; name one in {field}", field=field)
-        chosen, check_id = nearest[0]
+        owners, check_id = forwarding.route_heartbeat(self._state, instance, check_id)
         change = ChangeRequest(
             heartbeat=CheckResult(id=check_id, status=result.status, output=result.output[:MAX_OUTPUT_LENGTH])
         )
-        outcomes = await self._send(
-            [one for one, name in beating if (one.id, name) == (chosen.id, check_id)], change, caller
-        )
+        outcomes = await self._send(owners, change, caller)
         if any(isinstance(one, Outcome) and one.found for one in outcomes):
             return _merge_sessions(common_pb2.Session(), outcomes)
         _raise_first_error(outcomes)
@@ -169,7 +100,10 @@ class InstanceOwners:
     ) -> discovery_pb2.DiscoveryServiceStartMaintenanceResponse:
         """Give each registration of an instance the check for maintenance. Raises ProtocolError unless all get it."""
         instance, catalog = Instance(service=asked.service, address=asked.address, port=asked.port), self._state.catalog
-        found, folded = self._list_owned(instance), catalog.list_folded(instances.endpoint_of(instance))
+        found, folded = (
+            forwarding.list_owned(self._state, instance),
+            catalog.list_folded(instances.endpoint_of(instance)),
+        )
         names = {(one.node_id, one.id) for one in found}
         if not found or any(
             (one.instance.node_id, one.id) not in names for each in folded[:1] for one in each.registrations
@@ -188,45 +122,22 @@ class InstanceOwners:
     async def end_maintenance(self, asked: Maintenance, session: common_pb2.Session, caller: Any) -> common_pb2.Session:
         """Remove the checks for maintenance of an instance or a machine, and add those writes to a session token."""
         instance = Instance(service=asked.service, address=asked.address, port=asked.port)
-        found = self._list_machine(asked.node_id) if asked.node_id else self._list_owned(instance)
+        found = (
+            [forwarding.find_machine(self._state, asked.node_id)]
+            if asked.node_id
+            else forwarding.list_owned(self._state, instance)
+        )
         found = [one for one in found if any(check.kind == folding.MAINTENANCE_KIND for check in one.checks)]
         outcomes = await self._send(found, ChangeRequest(ends_maintenance=True), caller)
         _raise_first_error(outcomes)
         return _merge_sessions(session, outcomes)
 
-    def _list_owned(self, instance: Instance) -> list[_Owned]:
-        """Return the registrations of an instance at members, with its ID if it has one."""
-        endpoint = instances.endpoint_of(instance)
-        own = (one for one in self._state.table.list_rows(endpoint) if instance.id in ("", one.id))
-        return [_Owned(self._name, one.id, one.instance.service, one.describe_checks()) for one in own] + [
-            _Owned(one.node_id, one.id, one.instance.service, one.stored.checks)
-            for one in self._state.find_permanent(endpoint, instance.id)
-            if one.node_id != self._name and not one.is_external
-        ]
-
-    def _list_machine(self, name: str) -> list[_Owned]:
-        is_own = name == self._name
-        checks = (
-            self._state.table.machine.describe_checks() if is_own else self._state.catalog.list_machine_checks(name)
-        )
-        return [_Owned(name, "", "", checks)]
-
-    def _select_running(self, found: list[_Owned]) -> list[_Owned]:
-        return [one for one in found if one.node_id not in self._node.engine.store.leases.down]
-
-    def _has_running_holder(self, instance: Instance) -> bool:
-        """Whether the instance has a connection or a TTL at a running node."""
-        found: list[ClaimedEntry] = self._state.registrations.list_old_entries(instance, None)
-        claims = listing.describe_claims(self._state.catalog, (one for one in found if not one.instance.is_permanent))
-        return any(one.is_attended for one in claims)
-
-    async def _send(self, owners: list[_Owned], change: ChangeRequest, caller: Any) -> list[Outcome | ProtocolError]:
+    async def _send(self, owners: list[Owned], change: ChangeRequest, caller: Any) -> list[Outcome | ProtocolError]:
         left = None if caller is None else caller.time_remaining()
         deadline = self._node.driver.now() + min(FORWARD_TIMEOUT, (left or 2 * FORWARD_TIMEOUT) / 2)
 
-        async def send(owner: _Owned) -> Outcome | ProtocolError:
-            request = ChangeRequest(target_node_id=owner.node_id, id=owner.id, service=owner.service)
-            request.MergeFrom(change)
+        async def send(owner: Owned) -> Outcome | ProtocolError:
+            request = owner.address_change(change)
             try:
                 if owner.node_id == self._name:
                     return await self._own.apply_change(request)

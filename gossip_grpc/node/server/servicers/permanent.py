@@ -12,15 +12,14 @@ from gossip_grpc.core.model.records import Kind, Record
 from gossip_grpc.errors import LocalError, NotFoundError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import common_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, Instance, Maintenance
-from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
-from gossip_grpc.node.discovery import check_plans, instances, rows
+from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
+from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.default_address import own_address
-from gossip_grpc.node.discovery.folding import severity_of
 from gossip_grpc.node.discovery.host_names import scope_of
 from gossip_grpc.node.discovery.probes import Result
 from gossip_grpc.node.discovery.registry import Registry
 from gossip_grpc.node.discovery.rows import OwnCheck, Row
-from gossip_grpc.node.discovery.table import MAX_CHECKS, Keeps
+from gossip_grpc.node.discovery.table import Keeps, build_checks
 from gossip_grpc.node.server.access import callers
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.server.servicers.maintenance import end_maintenance
@@ -49,20 +48,6 @@ def merge_sessions(sessions: Sequence[common_pb2.Session]) -> common_pb2.Session
     """Return one token for the writes of some tokens, of which there must be at least one."""
     dots = [dot for one in sessions for dot in common.decode_session(one).dots]
     return common.encode_session(dots, max(one.clock for one in sessions)) if dots else sessions[0]
-
-
-def build_checks(
-    registration_id: str, checks: Sequence[Check], place: Instance, caller_address: str
-) -> list[StoredCheck]:
-    """Validate the checks of the instance at a place, and give them their default IDs. Raises LocalError."""
-    if len(checks) > MAX_CHECKS:
-        raise LocalError(
-            f"there are {len(checks)} checks; at most {MAX_CHECKS} are allowed", field="registration.checks"
-        )
-    named = rows.name_checks(registration_id, list(checks))
-    for check in named:
-        check_plans.plan_check(check, place.address, place.port, caller_address)
-    return [StoredCheck(check=check, caller_address=caller_address) for check in named]
 
 
 class PermanentCalls:
@@ -94,10 +79,7 @@ class PermanentCalls:
         await self.apply(partial(self._table.add_check, row, built), caller)
 
     async def report(self, check: OwnCheck, result: Result) -> None:
-        """Apply a heartbeat. A change for the worse waits for the disk, or a crash would revive the instance."""
-        is_worse = severity_of(result.status) > severity_of(check.result.last.status)
-        self._registry.step(partial(self._table.on_heartbeat, check, result))
-        if is_worse:
+        if self._registry.step(partial(self._table.on_heartbeat, check, result)):
             await self.wait_durable()
 
     async def remove_check(self, check: OwnCheck, caller: Any) -> None:
