@@ -82,6 +82,8 @@ def _build_message(case: Case, name: str, is_largest: bool, *, waits: bool = Fal
     fields = request.DESCRIPTOR.fields_by_name
     for field in {"request_id", "limiter_id", "holder"} & set(fields):
         setattr(request, field, f"{field}-{name}-{waits}")
+    if case.name == "DiscoveryService.Watch":  # each has its own list of all instances
+        request.service, request.zone, request.include_unhealthy = "", name, True
     if waits:
         request.wait.FromSeconds(30)
     if "registration" in fields:  # an instance with its own address, and with other labels each time
@@ -151,6 +153,7 @@ WRITES: dict[str, Callable[[str, bool], tuple[str, Any]]] = {
     "PUT /v1/session/destroy/": lambda name, _: (name, b""),
     "PUT /v1/catalog/register": lambda name, is_largest: ("", _register_externally(name, is_largest)),
     "PUT /v1/catalog/deregister": lambda name, _: ("", {"Node": name}),
+    "PUT /v1/agent/reload": lambda _, __: ("", b""),
     "PUT /v1/agent/maintenance": lambda name, _: (f"?enable={hash(name) % 2}&reason={name}", b""),
     "PUT /v1/agent/service/register": lambda name, is_largest: ("", _register(name, is_largest)),
     "PUT /v1/agent/service/register again": lambda name, large: ("", _register("one", large) | {"Tags": [name]}),
