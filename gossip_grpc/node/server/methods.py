@@ -24,6 +24,7 @@ from gossip_grpc.node.calls.caller import Caller
 from gossip_grpc.node.calls.stream_checks import StreamCheck, StreamChecker
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, NoRoomError, Reservation
 from gossip_grpc.node.server.access.stream_limit import StreamLimit
+from gossip_grpc.node.wire.item_counts import has_more_items
 from gossip_grpc.process.config.rules import format_value
 from gossip_grpc.process.runtime.logs import get_logger
 from gossip_grpc.version import __version__
@@ -33,6 +34,9 @@ MAX_DATA_REQUEST_BYTES = 8 << 20
 
 MAX_QUERY_REQUEST_BYTES = 1 << 20
 """Largest request that carries no data. No valid one is larger, and decoding a million fields stalls the node."""
+
+MAX_REQUEST_ITEMS = 1 << 16
+"""Items in all lists and maps of a client's request. They take up to 10 MiB, and the largest batch has about half."""
 
 _ESSENTIAL_METHODS = frozenset(
     {
@@ -81,6 +85,7 @@ class RpcMethod:
         can_conflict: whether its response may have a `conflict` with a large value, in which case it may too.
         is_essential: whether it is a probe, a delete, a release or a renewal.
         can_wait: whether its request may ask the node to wait, as for a lock.
+        is_for_peers: whether only members may call it, whose chunks are bounded by their bytes alone.
     """
 
     name: str
@@ -96,6 +101,7 @@ class RpcMethod:
     can_conflict: bool = False
     is_essential: bool = False
     can_wait: bool = False
+    is_for_peers: bool = False
 
     @property
     def is_unary(self) -> bool:
@@ -107,10 +113,21 @@ class RpcMethod:
         if not self.can_wait:
             return False
         try:
-            message: Any = self.request.FromString(request) if isinstance(request, bytes) else request
-        except DecodeError:
+            message: Any = self.decode(request) if isinstance(request, bytes) else request
+        except DecodeError, LimitError:
             return False
         return bool(message.wait.ByteSize()) and not getattr(message, "token", 0)  # a renewal never waits
+
+    def decode(self, raw: bytes) -> Message:
+        """Decode a request, or raise DecodeError. Raise LimitError if it would take far more memory than its bytes."""
+        may_exceed = len(raw) > MAX_REQUEST_ITEMS and not self.is_for_peers
+        if may_exceed and has_more_items(self.request.DESCRIPTOR, raw, MAX_REQUEST_ITEMS):
+            raise LimitError(
+                f"the message has more than {MAX_REQUEST_ITEMS:,} items in its lists and maps; nothing was done; "
+                "split it into several calls",
+                reason=Reason.MESSAGE_LIMIT,
+            )
+        return self.request.FromString(raw)
 
 
 type Authorize = Callable[[RpcMethod, Any, Caller], None]
@@ -357,7 +374,7 @@ class MethodTable:
                 f"the message has {size:,} bytes; at most {method.max_request_bytes:,} are allowed: {self._limits}",
                 reason=Reason.MESSAGE_LIMIT,
             )
-        message: Any = method.request.FromString(request) if isinstance(request, bytes) else request
+        message: Any = method.decode(request) if isinstance(request, bytes) else request
         if self._authorize is not None:
             self._authorize(method, message, caller)
         return message
@@ -409,6 +426,7 @@ def _build_method(descriptor: MethodDescriptor, servicer: object, traced: Traced
         can_conflict="conflict" in descriptor.output_type.fields_by_name,
         is_essential=descriptor.name in _ESSENTIAL_METHODS,
         can_wait="wait" in descriptor.input_type.fields_by_name,
+        is_for_peers=descriptor.containing_service.name.startswith("Peer"),
     )
 
 

@@ -93,14 +93,14 @@ def from_json(kind: type[Message], raw: bytes, *, is_strict: bool, is_write: boo
     Raises:
         ValueError: the request is invalid.
     """
-    _check_size(raw)
+    check_json_size(raw)
     found = json.loads(raw.decode() or "{}", object_pairs_hook=_reject_duplicate_fields, parse_int=parsing.json_integer)
     if not isinstance(found, dict):
         raise ValueError("it must be an object")
     return kind(**_RequestValidator(is_strict, is_write).check_message(kind.DESCRIPTOR, found, ""))
 
 
-def _check_size(raw: bytes) -> None:
+def check_json_size(raw: bytes) -> None:
     """Reject JSON with too many values before it is parsed: each takes 20 times more memory than its text."""
     if sum(map(raw.count, b'",[{')) <= MAX_TOKENS:
         return
