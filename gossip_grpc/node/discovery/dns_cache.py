@@ -45,11 +45,18 @@ class ResponseCache:
 
     def __init__(self, build: Callable[[bytes, Lookup, bool], bytes | None]) -> None:
         self.size = 0
+        self._max_bytes = MAX_CACHED_BYTES
         self._build = build
         self._responses: dict[tuple[bytes, bool], _Responses] = {}
 
     def clear(self) -> None:
         self._responses, self.size = {}, 0
+
+    def scale(self, fraction: float) -> None:
+        """Use only a fraction of `MAX_CACHED_BYTES`, because the node is short of memory."""
+        self._max_bytes = int(fraction * MAX_CACHED_BYTES)
+        if self.size > self._max_bytes:
+            self.clear()
 
     def answer_query(self, raw: bytes, *, tcp: bool) -> bytes | None:
         turn = random.getrandbits(32)
@@ -81,6 +88,6 @@ class ResponseCache:
             self.size += _OVERHEAD_BYTES
         kept.by_turn[turn % lookup.turns], kept.built_at = response, time.monotonic()
         self.size += len(response)
-        if self.size > MAX_CACHED_BYTES:
+        if self.size > self._max_bytes:
             self.clear()
         return response

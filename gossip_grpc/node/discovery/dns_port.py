@@ -13,6 +13,7 @@ from gossip_grpc.errors import NotNowError
 from gossip_grpc.node.discovery.catalog import Catalog
 from gossip_grpc.node.discovery.dns_messages import empty_response
 from gossip_grpc.node.discovery.dns_zone import DnsZone
+from gossip_grpc.node.memory_budget import MemoryBudget
 from gossip_grpc.node.peers.routes import external_addresses, look_up_or_empty
 from gossip_grpc.process.config import Config, addresses
 from gossip_grpc.process.runtime.sockets import listening_socket
@@ -67,9 +68,11 @@ class DnsPort:
         self._tcp_turn = asyncio.Lock()
         self._serving: dict[asyncio.Task[None], None] = {}
 
-    async def start(self, engine: Engine, catalog: Catalog, config: Config) -> None:
+    async def start(self, engine: Engine, catalog: Catalog, config: Config, budget: MemoryBudget) -> None:
         """Start serving the node's domains."""
         self._zone = DnsZone(engine, catalog, config.zone, config.dns_domain, config.datacenter_name)
+        budget.caches.append(self._zone.cache.scale)
+        budget.sweeps.append(self._zone.cache.clear)
         self._udp.setblocking(False)
         self._background.run("answering DNS", self._answer_datagrams)
         self._background.run("looking up members", self._look_up_members)
