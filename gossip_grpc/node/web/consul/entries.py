@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from functools import cached_property
 from itertools import groupby
 from typing import NamedTuple
 
@@ -46,7 +45,7 @@ def encode(document: object) -> bytes:
 
 
 class Entry:
-    """One registration in one response."""
+    """One registration in one response. It keeps no document, because a read visits all entries before it can fail."""
 
     def __init__(self, view: CatalogView, source: Listed | Registration, unit: int) -> None:
         self.id, self.instance, self.node_name = source.id, source.instance, source.instance.node_id
@@ -64,7 +63,8 @@ class Entry:
         if isinstance(kept, Encoded) and kept.unit == self._unit:
             return kept
         health = encode(document := self.describe_health())
-        checks = tuple((one["CheckID"], one["Status"], encode(one)) for one in self.checks)
+        own_checks = document["Checks"][len(self.machine.checks) :]
+        checks = tuple((one["CheckID"], one["Status"], encode(one)) for one in own_checks)
         is_passing = documents.find_worst_status(document["Checks"]) == "passing"
         found = Encoded(self._unit, health, xxh3_64_intdigest(health), is_passing, checks)
         size = len(health) + sum(len(text) for *_, text in checks)
@@ -74,15 +74,15 @@ class Entry:
             source.document = found
         return found
 
-    @cached_property
+    @property
     def service(self) -> Document:
         return documents.describe_service(self._registration, self._unit)
 
-    @cached_property
+    @property
     def checks(self) -> list[Document]:
         return documents.describe_checks(self._registration, self.machine)
 
-    @cached_property
+    @property
     def _registration(self) -> Registration:
         return Registration.from_listed(self._source) if isinstance(self._source, Listed) else self._source
 
