@@ -212,3 +212,37 @@ class MemoryBudget:
             for callback in self.on_resize:
                 callback()
         self.measure(now)
+
+
+class Charge:
+    """The bytes that one call holds for one use, in the accounts of its lane, its client and its token or host."""
+
+    __slots__ = ("accounts", "budget", "size", "use")
+
+    def __init__(self, budget: MemoryBudget, use: Use, accounts: tuple[Account, Account, Account]) -> None:
+        self.budget, self.use, self.accounts = budget, use, accounts
+        self.size = 0
+
+    def has_share(self, size: int) -> bool:
+        """Whether the call may take `size` more bytes."""
+        return self.budget.has_share(self.use, size, *self.accounts)
+
+    def add_bytes(self, size: int) -> None:
+        """Count bytes whether or not there is room, or release them with a negative size."""
+        use, budget, (lane, client, owner) = self.use, self.budget, self.accounts
+        self.size += size
+        lane[use] += size
+        client[use] += size
+        owner[use] += size
+        budget.held[use] += size
+        budget.used += size
+
+    def reserve(self, size: int) -> None:
+        """Take `size` more bytes, or raise LimitError."""
+        if not self.has_share(size):
+            raise self.explain_refusal()
+        self.add_bytes(size)
+
+    def explain_refusal(self) -> LimitError:
+        """Return the error for bytes that `has_share` has refused."""
+        return self.budget.explain_refusal(self.use, self.accounts[1])

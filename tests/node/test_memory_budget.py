@@ -6,8 +6,8 @@ import pytest
 
 from gossip_grpc.errors import LimitError
 from gossip_grpc.node import memory_budget
-from gossip_grpc.node.memory_budget import MemoryBudget, Use, divide_memory, open_account
-from gossip_grpc.node.server.fairness.bodies import BodyQueue, Charge
+from gossip_grpc.node.memory_budget import Charge, MemoryBudget, Use, divide_memory, open_account
+from gossip_grpc.node.server.fairness.bodies import BodyQueue
 from gossip_grpc.node.server.fairness.clients import WAIT_BYTES
 from gossip_grpc.node.server.transport.buffers import CONNECTION_BYTES, count_connections
 from gossip_grpc.node.web.connection_limits import MAX_CONNECTIONS, find_connection_limits

@@ -2,6 +2,9 @@
 
 A lone change is sent immediately. Further changes are collected during a pause, which grows with the cost of the
 fan-out. An instance that has only moved to another node waits longer, because that happens while nodes are busiest.
+
+A list's memory follows its instances, so the client that has opened the list is charged for each version that a watcher
+still needs. A list that outgrows that client's share is abandoned, and opened again by a watcher that has room.
 """
 
 import asyncio
@@ -26,9 +29,11 @@ from gossip_grpc.gen.gossip.v1.discovery_pb2 import (
     DiscoveryServiceWatchResponse,
     Instance,
 )
+from gossip_grpc.node.calls.caller import Caller, client_of
 from gossip_grpc.node.discovery import instances
 from gossip_grpc.node.discovery.completeness import POLL_INTERVAL, Completeness, assess_list
 from gossip_grpc.node.discovery.registry import Registry
+from gossip_grpc.node.memory_budget import Charge, MemoryBudget
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.response_budget import finish_step, try_reserve_room
 from gossip_grpc.node.watch.quota import Watchers
@@ -43,6 +48,9 @@ MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY = 0.003, 5.0
 
 MAX_CACHED_DELTAS = 8
 
+LIST_BYTES, TRACKED_BYTES, DELTA_COPIES = 6 << 10, 150, 4
+"""The memory of a list with its task and of an instance in a version, and a delta's as a multiple of its size."""
+
 SHARED_LIST_SECONDS, MAX_SHARED_LIST_BYTES = 0.25, 4 << 20
 """New watchers share a whole list for this long, by which the age of its sync state may lag, and up to this in all."""
 
@@ -53,6 +61,10 @@ class WatchedNode(Protocol):
     driver: Driver
     engine: Engine
     watchers: Watchers
+    budget: MemoryBudget
+
+    def open_wait_charge(self, caller: Caller | None) -> Charge:
+        """Return a charge of the caller's client."""
 
     def encode_sync_state(self) -> SyncState:
         """Return the sync state for a response."""
@@ -83,6 +95,8 @@ class _ListVersion:
         urgent_number: the number of the last version that was more than a move between nodes.
         tracked: the listed and the withheld instances, by their endpoints. Never modified.
         deltas: the responses that lead here, by the number of the earlier version.
+        users: the list and the watchers that need it.
+        charged_bytes: the memory of `tracked` and `deltas`.
     """
 
     number: int
@@ -92,6 +106,8 @@ class _ListVersion:
     completeness: Completeness
     include_unhealthy: bool
     deltas: dict[int, _Delta] = field(default_factory=dict)
+    users: int = 0
+    charged_bytes: int = 0
 
     @property
     def state(self) -> tuple[SyncStatus, Completeness]:
@@ -118,10 +134,18 @@ class _ListVersion:
 
 
 class _SharedList:
-    """Keeps the instances of one selection current, and wakes its watchers."""
+    """Keeps the instances of one selection current, and wakes its watchers.
 
-    def __init__(self, node: WatchedNode, registry: Registry, selection: _Selection) -> None:
+    Attributes:
+        is_abandoned: whether a new version had no room, so that the list is outdated.
+
+    Raises:
+        LimitError: `charge` has no room for the list.
+    """
+
+    def __init__(self, node: WatchedNode, registry: Registry, selection: _Selection, charge: Charge) -> None:
         self.watchers = 0
+        self.is_abandoned = False
         self.wakeups = Wakeups()
         self._node = node
         self._selection = selection
@@ -129,25 +153,50 @@ class _SharedList:
         self._catalog = registry.catalog
         tracked, status = self._load_instances(), node.engine.sync_state.status
         self._position = self._catalog.change_count
-        self._version = _ListVersion(0, 0, tracked, status, self._assess(), selection.include_unhealthy)
-        self._announced, self._assessed_at = self._version, node.driver.now()
+        size = TRACKED_BYTES * len(tracked)
+        charge.reserve(LIST_BYTES + 2 * size)  # with the next version
+        self._charge, self._used_bytes = charge, size
+        self._version = _ListVersion(
+            0, 0, tracked, status, self._assess(), selection.include_unhealthy, users=1, charged_bytes=size
+        )
+        self._assessed_at = node.driver.now()
         self.is_closed = False
         self._task = node.driver.background.run("watching services", self._announce_changes, ends=True)
         self._task.add_done_callback(self._on_task_done)
 
     def close(self) -> None:
-        """Stop following the catalog."""
+        """Stop following the catalog, after the last watcher has left."""
+        self._charge.add_bytes(-self._charge.size)
         if not self.is_closed:
             self._task.cancel()
 
+    def try_charge(self, version: _ListVersion, size: int) -> bool:
+        """Count more bytes for a version, if there is room."""
+        if (growth := self._used_bytes + size - self._charge.size) > 0:
+            if not self._charge.has_share(growth):
+                return False
+            self._charge.add_bytes(growth)
+        self._used_bytes += size
+        version.charged_bytes += size
+        return True
+
+    def release_version(self, version: _ListVersion | None) -> None:
+        """End one use of a version."""
+        if version is not None:
+            version.users -= 1
+            if not version.users:
+                self._used_bytes -= version.charged_bytes
+                surplus = self._charge.size - LIST_BYTES - self._used_bytes - self._version.charged_bytes
+                self._charge.add_bytes(-max(surplus, 0))
+
     def _on_task_done(self, _: object) -> None:
-        """End the remaining watches, because the node is stopping."""
+        """End the remaining watches, because the node is stopping or the list is abandoned."""
         self.is_closed = True
         del self._task  # its traceback refers to this object
         self.wakeups.wake_all()
 
     def read_version(self) -> _ListVersion:
-        """Return the list as it is now."""
+        """Return the list as it is now, unless that sets `is_abandoned`."""
         old, status, now = self._version, self._node.engine.sync_state.status, self._node.driver.now()
         current, changed = self._apply_changes(old.tracked)
         completeness = old.completeness
@@ -156,9 +205,15 @@ class _SharedList:
         if changed or (status, completeness) != old.state:
             are_moves = all(_is_move(old.tracked.get(name), current.get(name)) for name in changed)
             urgent_number = old.urgent_number if are_moves and (status, completeness) == old.state else old.number + 1
-            self._version = _ListVersion(
-                old.number + 1, urgent_number, current, status, completeness, old.include_unhealthy
+            new = _ListVersion(
+                old.number + 1, urgent_number, current, status, completeness, old.include_unhealthy, users=1
             )
+            if self.try_charge(new, TRACKED_BYTES * len(current)):
+                self._version = new
+                self.release_version(old)
+            else:
+                self.is_abandoned = True
+                self.wakeups.wake_all()
         return self._version
 
     def _assess(self) -> Completeness:
@@ -202,17 +257,18 @@ class _SharedList:
 
     async def _announce_changes(self) -> None:
         registry, service = self._registry, self._selection.service
-        while not registry.is_closed:
-            if self.read_version() is self._announced:
+        number = urgent_number = 0  # of the version for which the watchers were last woken
+        while not (registry.is_closed or self.is_abandoned):
+            if self.read_version().number == number:
                 with contextlib.suppress(TimeoutError):
                     async with asyncio.timeout(POLL_INTERVAL if self._version.completeness.is_incomplete else None):
                         await registry.waits.wait(service)
                 continue
             with contextlib.suppress(TimeoutError):
                 async with asyncio.timeout(min(self._node.watchers.count * MOVE_DELAY_PER_WATCHER, MAX_MOVE_DELAY)):
-                    while self.read_version().urgent_number == self._announced.urgent_number and not registry.is_closed:
+                    while self.read_version().urgent_number == urgent_number and not registry.is_closed:
                         await registry.waits.wait(service)
-            self._announced = self._version
+            number, urgent_number = self._version.number, self._version.urgent_number
             self.wakeups.wake_all()
             # All watchers of the node count, because many lists may change at once. An instance costs half as much.
             cost = self._node.watchers.count + len(self._version.instances) // 2
@@ -230,70 +286,84 @@ class ServiceWatches:
         self._whole_lists: dict[_ListVersion, list[DiscoveryServiceWatchResponse]] = {}
         self._whole_bytes = 0
         self._whole_state: object = None  # the sync state and the moment for which they were built
+        self._max_whole_bytes = MAX_SHARED_LIST_BYTES
+        node.budget.caches.append(self._scale_whole_lists)
+        node.budget.sweeps.append(self._clear_whole_lists)
+
+    def _scale_whole_lists(self, fraction: float) -> None:
+        self._max_whole_bytes = int(fraction * MAX_SHARED_LIST_BYTES)
+
+    def _clear_whole_lists(self) -> None:
+        self._whole_lists, self._whole_bytes = {}, 0
 
     async def watch_service(
-        self, request: DiscoveryServiceWatchRequest, client: str, readable: tuple[str, ...] = ("",)
+        self, request: DiscoveryServiceWatchRequest, caller: Caller | None, readable: tuple[str, ...] = ("",)
     ) -> AsyncGenerator[DiscoveryServiceWatchResponse]:
         """Yield the responses to a valid request, for the services whose names have a prefix in `readable`.
 
         Raises:
-            LimitError: there are too many watchers.
+            LimitError: there are too many watchers, or the list has no room.
             NotReadyError: the node is stopping.
         """
         node, salt = self._node, random.getrandbits(32)
-        with self._join_list(request, client, readable) as shared:
-            sent = None
-            while not (shared.is_closed or self._registry.is_closed or node.engine.leaving):
-                seen, version = shared.wakeups.count, shared.read_version()
-                if not try_reserve_room(self._estimate_update(request, sent, version)):
-                    await finish_step()
-                    continue
-                for response in self._encode_update(request, sent, version, salt):
-                    yield response
-                    del response  # an idle watcher must not keep it
-                sent = version
-                await finish_step()
-                await shared.wakeups.wait_after(seen)
+        while not (self._registry.is_closed or node.engine.leaving):
+            with self._join_list(request, caller, readable) as shared:
+                sent = None
+                try:
+                    while not (shared.is_closed or self._registry.is_closed or node.engine.leaving):
+                        seen, version = shared.wakeups.count, shared.read_version()
+                        if shared.is_abandoned:
+                            break
+                        delta = sent and self._find_delta(shared, sent, version, request.zone)
+                        size = delta.size if delta and request.allow_deltas else version.size
+                        if not try_reserve_room(min(size, instances.MAX_RESPONSE_BYTES)):
+                            del version, delta  # nobody is charged for them
+                            await finish_step()
+                            continue
+                        has_news = sent is None or delta is None or _has_news(request, sent, version, delta)
+                        version.users += 1
+                        shared.release_version(sent)
+                        sent = version
+                        for response in self._encode_update(request, version, delta, salt) if has_news else ():
+                            yield response
+                            del response  # an idle watcher must not keep it
+                        del delta
+                        await finish_step()
+                        await shared.wakeups.wait_after(seen)
+                finally:
+                    shared.release_version(sent)
+            if not shared.is_abandoned:
+                break
         raise NotReadyError("the node is stopping; watch another one", reason=Reason.STOPPING)
 
     @contextlib.contextmanager
     def _join_list(
-        self, request: DiscoveryServiceWatchRequest, client: str, readable: tuple[str, ...]
+        self, request: DiscoveryServiceWatchRequest, caller: Caller | None, readable: tuple[str, ...]
     ) -> Iterator[_SharedList]:
         selection = _Selection(
             request.service.lower(), frozenset(request.tags), request.include_unhealthy, request.zone, readable
         )
-        with self._node.watchers.admit(client):
-            if (shared := self._lists.get(selection)) is None:
-                shared = self._lists[selection] = _SharedList(self._node, self._registry, selection)
+        with self._node.watchers.admit(client_of(caller)):
+            if (shared := self._lists.get(selection)) is None or shared.is_abandoned:
+                charge = self._node.open_wait_charge(caller)
+                shared = self._lists[selection] = _SharedList(self._node, self._registry, selection, charge)
             shared.watchers += 1
             try:
                 yield shared
             finally:
                 shared.watchers -= 1
                 if not shared.watchers:
-                    self._lists.pop(selection).close()
-
-    def _estimate_update(
-        self, request: DiscoveryServiceWatchRequest, sent: _ListVersion | None, version: _ListVersion
-    ) -> int:
-        """Return the bytes of the largest response of `_encode_update`."""
-        if sent is not None and request.allow_deltas:
-            return min(self._find_delta(sent, version, request.zone).size, instances.MAX_RESPONSE_BYTES)
-        return min(version.size, instances.MAX_RESPONSE_BYTES)
+                    shared.close()
+                    if self._lists.get(selection) is shared:
+                        del self._lists[selection]
 
     def _encode_update(
-        self, request: DiscoveryServiceWatchRequest, sent: _ListVersion | None, version: _ListVersion, salt: int
+        self, request: DiscoveryServiceWatchRequest, version: _ListVersion, delta: _Delta | None, salt: int
     ) -> Iterator[DiscoveryServiceWatchResponse]:
         """Yield the responses that take a watcher from the list that it has to the current one."""
-        if sent is not None:
-            delta = self._find_delta(sent, version, request.zone)
-            has_sync_news = request.report_sync and version.state != sent.state
-            if not (delta.has_changes or has_sync_news or (delta.has_withheld and request.allow_deltas)):
-                return
-            if request.allow_deltas and delta.size <= instances.MAX_RESPONSE_BYTES:
-                yield delta.response
-                return
+        if delta is not None and request.allow_deltas and delta.size <= instances.MAX_RESPONSE_BYTES:
+            yield delta.response
+            return
         if request.allow_deltas:
             yield from self._find_whole_list(version, request.zone)
             return
@@ -306,22 +376,23 @@ class ServiceWatches:
         """Return the parts of a list for a watcher that sorts it. After a failover, hundreds need the same."""
         state = self._node.engine.sync_state, self._node.driver.now() // SHARED_LIST_SECONDS
         if state != self._whole_state:
-            self._whole_lists, self._whole_bytes, self._whole_state = {}, 0, state
+            self._clear_whole_lists()
+            self._whole_state = state
         if version not in self._whole_lists:
             sync, ranks = self._node.encode_sync_state(), self._rank_zones(version, own_zone)
             common = DiscoveryServiceWatchResponse(sync=sync, zone_ranks=ranks, **version.completeness._asdict())
             withheld = list(islice(version.withheld.values(), instances.MAX_RESPONSE_INSTANCES))
             parts = _encode_parts(list(version.instances.values()), common, allow_parts=True, withheld=withheld)
-            if self._whole_bytes + version.size > MAX_SHARED_LIST_BYTES:
+            # A single list may have the full size, because each of its watchers would otherwise build a copy.
+            most = self._max_whole_bytes if self._whole_lists else MAX_SHARED_LIST_BYTES
+            if self._whole_bytes + version.size > most:
                 return parts
             self._whole_lists[version] = list(parts)
             self._whole_bytes += version.size
         return self._whole_lists[version]
 
-    def _find_delta(self, old: _ListVersion, new: _ListVersion, own_zone: str) -> _Delta:
+    def _find_delta(self, shared: _SharedList, old: _ListVersion, new: _ListVersion, own_zone: str) -> _Delta:
         if (delta := new.deltas.get(old.number)) is None:
-            if len(new.deltas) >= MAX_CACHED_DELTAS:
-                new.deltas.clear()
             response = DiscoveryServiceWatchResponse(
                 is_delta=True,
                 instances=[one for name, one in new.instances.items() if not _is_same(old.instances.get(name), one)],
@@ -338,7 +409,9 @@ class ServiceWatches:
             has_changes = bool(response.instances or response.removed)
             withheld = [one for name, one in new.withheld.items() if name not in old.tracked]
             response.removed.extend(withheld)
-            delta = new.deltas[old.number] = _Delta(response, has_changes, bool(withheld), response.ByteSize())
+            delta = _Delta(response, has_changes, bool(withheld), response.ByteSize())
+            if len(new.deltas) < MAX_CACHED_DELTAS and shared.try_charge(new, DELTA_COPIES * delta.size):
+                new.deltas[old.number] = delta
         return delta
 
     def _as_removed(self, name: str, listed: Instance) -> Instance:
@@ -372,6 +445,11 @@ class ServiceWatches:
         distance = self._distances.seen_from(own_zone)
         distances = sorted(set(map(distance, by_zone)))
         return {zone: distances.index(distance(zone)) for zone in by_zone}
+
+
+def _has_news(request: DiscoveryServiceWatchRequest, old: _ListVersion, new: _ListVersion, delta: _Delta) -> bool:
+    has_sync_news = request.report_sync and new.state != old.state
+    return delta.has_changes or has_sync_news or (delta.has_withheld and request.allow_deltas)
 
 
 def _as_withheld(one: Instance) -> Instance:

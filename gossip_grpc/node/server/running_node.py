@@ -35,7 +35,7 @@ from gossip_grpc.node.copies.unconfirmed import UnconfirmedWrites
 from gossip_grpc.node.copies.waits import CopyWaits
 from gossip_grpc.node.fleet.heartbeats import ClientHeartbeats
 from gossip_grpc.node.fleet.sync_preference import SyncPreference
-from gossip_grpc.node.memory_budget import MemoryBudget, Use
+from gossip_grpc.node.memory_budget import Charge, MemoryBudget, Use
 from gossip_grpc.node.peers.driver import Driver
 from gossip_grpc.node.queries import asking
 from gossip_grpc.node.server.access.audit import AuditLog
@@ -152,11 +152,18 @@ class RunningNode:
         self.memory.add_part("responses", lambda: responses.used + 2 * responses.encoded_bytes)
         self.memory.add_part("calls", lambda: budget.used - budget.held[Use.RESPONSES] - budget.held[Use.WAITS])
         budget.caches += [self._scale_buffers, *(log.scale for log in self.watchers.logs)]
-        kept_calls.max_bytes = min(int(KEPT_SHARE * budget.division.calls), MAX_UNREAD_BYTES)
-        budget.on_resize.append(self._on_resize)
+        self._limit_kept_calls()
+        budget.on_resize += [self._limit_kept_calls, self._on_resize]
         budget.sweeps += [self._expire_broadcasts, *(log.responses.clear for log in self.watchers.logs)]
         self.vitals.on_loop_lag.append(lambda _: budget.follow_limit(time.monotonic()))
         self.vitals.on_loop_lag.append(lambda _: budget.sweep_caches(time.monotonic()))
+
+    def _limit_kept_calls(self) -> None:
+        kept_calls.max_bytes = min(int(KEPT_SHARE * self.budget.division.calls), MAX_UNREAD_BYTES)
+
+    def open_wait_charge(self, caller: Caller | None) -> Charge:
+        """See `ClientTable.open_wait_charge`."""
+        return self.clients.open_wait_charge(caller)
 
     def _expire_broadcasts(self) -> None:
         self.engine.expire_broadcast_cache(self.driver.now())

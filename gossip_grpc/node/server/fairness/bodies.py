@@ -9,39 +9,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from gossip_grpc.node.memory_budget import Account, MemoryBudget, Use
+from gossip_grpc.node.memory_budget import Charge, MemoryBudget, Use
 
 type _Lane = tuple[int, Use]
-
-
-class Charge:
-    """The bytes that one call holds for one use, in the accounts of its lane, its client and its token or host."""
-
-    __slots__ = ("accounts", "budget", "size", "use")
-
-    def __init__(self, budget: MemoryBudget, use: Use, accounts: tuple[Account, Account, Account]) -> None:
-        self.budget, self.use, self.accounts = budget, use, accounts
-        self.size = 0
-
-    def has_share(self, size: int) -> bool:
-        """Whether the call may take `size` more bytes."""
-        return self.budget.has_share(self.use, size, *self.accounts)
-
-    def add_bytes(self, size: int) -> None:
-        """Count bytes whether or not there is room, or release them with a negative size."""
-        use, budget, (lane, client, owner) = self.use, self.budget, self.accounts
-        self.size += size
-        lane[use] += size
-        client[use] += size
-        owner[use] += size
-        budget.held[use] += size
-        budget.used += size
-
-    def reserve(self, size: int) -> None:
-        """Take `size` more bytes, or raise LimitError."""
-        if not self.has_share(size):
-            raise self.budget.explain_refusal(self.use, self.accounts[1])
-        self.add_bytes(size)
 
 
 class BodyQueue:
@@ -71,7 +41,7 @@ class BodyQueue:
             body.add_bytes(growth)
             return
         if body.size:
-            raise self._budget.explain_refusal(body.use, body.accounts[1])
+            raise body.explain_refusal()
         on_wait()
         admitted = asyncio.get_running_loop().create_future()
         self._waiters.setdefault(lane, {})[body] = size, admitted

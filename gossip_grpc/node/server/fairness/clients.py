@@ -20,13 +20,13 @@ from urllib.parse import unquote
 from gossip_grpc.common.client_names import CLIENT, parse_client, printable
 from gossip_grpc.errors import ProtocolError, Reason
 from gossip_grpc.node.calls.caller import Caller
-from gossip_grpc.node.memory_budget import Account, MemoryBudget, Use, open_account
+from gossip_grpc.node.memory_budget import Account, Charge, MemoryBudget, Use, open_account
 from gossip_grpc.node.response_budget import ResponseBudget
 from gossip_grpc.node.server.access.admission import SMALL_MESSAGE_BYTES
 from gossip_grpc.node.server.access.audit import AuditLog
 from gossip_grpc.node.server.access.callers import forwarded_address
 from gossip_grpc.node.server.access.guard import AccessGuard, Credential
-from gossip_grpc.node.server.fairness.bodies import BodyQueue, Charge
+from gossip_grpc.node.server.fairness.bodies import BodyQueue
 from gossip_grpc.node.server.fairness.fair_queue import FairQueue, Flow
 from gossip_grpc.node.server.fairness.slow_readers import GRPCIO_CALL_BYTES, SlowReaders, UnreadCalls
 
@@ -192,6 +192,13 @@ class ClientTable:
     def find_client(self, caller: Caller) -> Client:
         """Return a caller's entry, and add it if it is new."""
         return self._identify(caller).client
+
+    def open_wait_charge(self, caller: Caller | None) -> Charge:
+        """Return a charge of the caller's client, for something that may outlive its call. Release it afterwards."""
+        if caller is None:  # the application of an embedded node
+            return Charge(self.budget, Use.WAITS, (open_account(), open_account(), open_account()))
+        client = self.find_client(caller)
+        return Charge(self.budget, Use.WAITS, (open_account(), client.held, client.owner))
 
     def count_failure(self, caller: Caller, error: ProtocolError) -> None:
         """Count an error if it is a rejection."""

@@ -17,7 +17,6 @@ from gossip_grpc.core.model.records import Kind
 from gossip_grpc.errors import LocalError, NotReadyError, ProtocolError, Reason
 from gossip_grpc.gen.gossip.v1 import common_pb2, discovery_pb2, discovery_pb2_grpc
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
-from gossip_grpc.node.calls.caller import client_of
 from gossip_grpc.node.calls.page_tokens import ListedData
 from gossip_grpc.node.conditions.forwarding import ConditionalWrites
 from gossip_grpc.node.conditions.lock_messages import check_name
@@ -328,7 +327,7 @@ class DiscoveryServicer(discovery_pb2_grpc.DiscoveryServiceServicer):
         instances.check_zone(request.zone)
         readable = self._node.guard.find_services(context, request.service)
         await self._wait_until_readable(request, context)
-        async with aclosing(self._watches.watch_service(request, client_of(context), readable)) as responses:
+        async with aclosing(self._watches.watch_service(request, context, readable)) as responses:
             async for response in responses:
                 yield response
                 del response  # an idle stream must not keep it

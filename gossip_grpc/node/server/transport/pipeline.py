@@ -15,9 +15,8 @@ from typing import Any
 from gossip_grpc.errors import LocalError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2, pipeline_pb2_grpc
 from gossip_grpc.node.calls.caller import Caller
-from gossip_grpc.node.memory_budget import Use
+from gossip_grpc.node.memory_budget import Charge, Use
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
-from gossip_grpc.node.server.fairness.bodies import Charge
 from gossip_grpc.node.server.fairness.clients import BATCHED_CALL_BYTES, ClientTable
 from gossip_grpc.node.server.methods import MethodTable
 from gossip_grpc.node.server.transport.batches import Batch, BatchedCall, CommitWaits
