@@ -11,6 +11,7 @@ from bench import (
     branches,
     browsing,
     children,
+    consul_costs,
     contention,
     disk_writes,
     failures,
@@ -57,6 +58,7 @@ BENCHMARKS: dict[str, Benchmark] = {
         # Many clients
         *fleet.BENCHMARKS,
         blocking_queries.BENCHMARK,
+        consul_costs.BENCHMARK,
         large_values.BENCHMARK,
         # Memory, disk and large data
         memory.BENCHMARK,

@@ -8,15 +8,13 @@ import asyncio
 import re
 import selectors
 import socket
-import tempfile
 import time
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import Callable, Sequence
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import asynccontextmanager, closing
+from contextlib import closing
 from functools import partial
 
-from bench.cluster import Cluster
-from bench.peers.consul import call, consul, wait_until_served
+from bench.peers.consul import call, consul, nodes_with_http
 from bench.peers.servers import NODES, Server
 from bench.results import Benchmark, Measurement, at_most, divide_by_median, repeated
 from gossip_grpc.common.platforms.file_limit import raise_file_limit
@@ -131,21 +129,10 @@ def _measure_system(server: Server) -> dict[tuple[str, str], list[float]]:
     return rows
 
 
-@asynccontextmanager
-async def _start_nodes(count: int) -> AsyncIterator[Server]:
-    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
-        settings = {"data_dir": f"{directory}/{{node_id}}", "http_listen": "127.0.0.1:0"}
-        async with Cluster(count, settings, has_voters=True) as cluster:
-            deciding = (await cluster.statuses())[0].deciding_member
-            nodes = sorted(cluster.nodes, key=lambda node: node.node_id != deciding)
-            await wait_until_served(nodes[0].http_address, "catalog/services")
-            yield Server(nodes[0].http_address, [node.pid for node in nodes], [node.http_address for node in nodes])
-
-
 async def _measure() -> list[Measurement]:
     raise_file_limit()
     found = {}
-    for who, start in (("gossip-grpc", _start_nodes), ("Consul", consul)):
+    for who, start in (("gossip-grpc", nodes_with_http), ("Consul", consul)):
         async with start(NODES) as server:
             found[who] = await asyncio.to_thread(_measure_system, server)
     rows = [Measurement(*row, values, who=who) for who, rows in found.items() for row, values in rows.items()]

@@ -11,7 +11,7 @@ from pathlib import Path
 from typing import Any
 
 from bench.children import find_free_port, run_process
-from bench.cluster import START_TIMEOUT
+from bench.cluster import START_TIMEOUT, Cluster
 from bench.peers import programs
 from bench.peers.servers import Server
 
@@ -57,6 +57,18 @@ async def consul(count: int) -> AsyncIterator[Server]:
             await wait_until_served(address, "catalog/nodes")
         leader = addresses[call(address, "GET", "status/leader")]
         yield Server(leader, pids, sorted(addresses.values(), key=lambda one: one != leader))
+
+
+@contextlib.asynccontextmanager
+async def nodes_with_http(count: int) -> AsyncIterator[Server]:
+    """As many voters with disks, to compare with them. The deciding member's HTTP address comes first."""
+    with tempfile.TemporaryDirectory(prefix="gossip-bench-") as directory:
+        settings = {"data_dir": f"{directory}/{{node_id}}", "http_listen": "127.0.0.1:0"}
+        async with Cluster(count, settings, has_voters=True) as cluster:
+            deciding = (await cluster.statuses())[0].deciding_member
+            nodes = sorted(cluster.nodes, key=lambda node: node.node_id != deciding)
+            await wait_until_served(nodes[0].http_address, "catalog/services")
+            yield Server(nodes[0].http_address, [node.pid for node in nodes], [node.http_address for node in nodes])
 
 
 async def wait_until_served(address: str, path: str) -> None:

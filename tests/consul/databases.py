@@ -13,7 +13,7 @@ from collections.abc import Callable
 from contextlib import suppress
 from importlib import import_module
 from pathlib import Path
-from typing import NamedTuple
+from typing import IO, NamedTuple
 
 from tests.support.networks import Host
 from tests.support.releases import ROOT
@@ -22,6 +22,8 @@ LIBRARY = Path(os.environ.get("PATRONI_LIBRARY") or ROOT / ".tools" / "patroni")
 """Has Patroni and psycopg. PostgreSQL refuses to run as root, so `USER` must be able to read it."""
 
 USER, SCOPE, WRITE_INTERVAL = "nobody", "db", 0.2
+
+_CONTROL = "from patroni.ctl import ctl; ctl()"
 
 
 def install_patroni() -> None:
@@ -69,16 +71,28 @@ class Database:
             },
         }
         (self._folder / "patroni.yml").write_text(json.dumps(settings))
-        as_user = "setpriv", f"--reuid={USER}", f"--regid={pwd.getpwnam(USER).pw_gid}", "--clear-groups"
         with (self._folder / "patroni.log").open("ab") as log:
-            self._process = subprocess.Popen(
-                [*self.host.command(), *as_user, os.path.realpath(sys.executable), "-m", "patroni", "patroni.yml"],
-                cwd=self._folder,
-                env={"PATH": os.environ["PATH"], "HOME": str(self._folder), "PYTHONPATH": str(LIBRARY), "LC_ALL": "C"},
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+            self._process = self._launch("-m", "patroni", "patroni.yml", output=log, errors=log)
+
+    async def control(self, *arguments: str) -> str:
+        """Run `patronictl` with this member's settings, and return its output."""
+        with self._launch("-c", _CONTROL, "-c", "patroni.yml", *arguments, output=subprocess.PIPE) as process:
+            output, _ = await asyncio.to_thread(process.communicate, timeout=120)
+        assert process.returncode == 0, output
+        return output.decode()
+
+    def _launch(
+        self, *arguments: str, output: int | IO[bytes], errors: IO[bytes] | None = None
+    ) -> subprocess.Popen[bytes]:
+        as_user = "setpriv", f"--reuid={USER}", f"--regid={pwd.getpwnam(USER).pw_gid}", "--clear-groups"
+        return subprocess.Popen(
+            [*self.host.command(), *as_user, os.path.realpath(sys.executable), *arguments],
+            cwd=self._folder,
+            env={"PATH": os.environ["PATH"], "HOME": str(self._folder), "PYTHONPATH": str(LIBRARY), "LC_ALL": "C"},
+            stdin=subprocess.DEVNULL,
+            stdout=output,
+            stderr=errors,
+        )
 
     def send_signal(self, number: int, *, to_patroni: bool = True) -> None:
         """Signal the processes of PostgreSQL on this host, and perhaps Patroni."""
