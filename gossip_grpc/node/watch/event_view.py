@@ -2,6 +2,7 @@
 
 from bisect import bisect_left
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from enum import Enum, auto
 from itertools import chain, islice
 from typing import Any
 
@@ -67,6 +68,27 @@ def is_token_for_topics(token: str, requested: Iterable[str]) -> bool:
     return token.endswith(scope_checksum(_format_event_scope(requested)))
 
 
+class _Stage(Enum):
+    """Where a subscriber's events come from. A replay sends the retained events; otherwise the log has the new ones."""
+
+    STARTING = auto()
+    FIRST_REPLAY = auto()
+    LIVE = auto()
+    LATER_REPLAY = auto()
+
+
+_TRANSITIONS = {
+    (_Stage.STARTING, "replay begins"): _Stage.FIRST_REPLAY,
+    (_Stage.FIRST_REPLAY, "replay ends"): _Stage.STARTING,
+    (_Stage.STARTING, "CURRENT is sent"): _Stage.LIVE,
+    (_Stage.LIVE, "replay begins"): _Stage.LATER_REPLAY,  # after a RESET
+    (_Stage.LATER_REPLAY, "replay ends"): _Stage.LIVE,
+}
+"""Any other input leaves the stage as it is."""
+
+_REPLAYS = _Stage.FIRST_REPLAY, _Stage.LATER_REPLAY
+
+
 class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
     """One subscriber's view of the events.
 
@@ -97,25 +119,25 @@ class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
     ) -> None:
         self._store = store
         self._topics = TopicFilter(patterns)
-        self._retained = retained
-        self._reading = False  # whether retained events are still being sent
-        self._begins_now = before is None
+        self._wants_retained, self._wants_position, self._begins_now = retained, report_position, before is None
+        self._stage = _Stage.STARTING
         self._before = before or {}
-        self._report_position = report_position
-        self._position: dict[Origin, int] = {}  # for the first CURRENT
-        self._has_begun = False
-        self._is_continuing = bool(before)  # if so, a loss after its position must be reported
-        self._reported_gaps = store.events.gaps.count
-        self._reported_loss = False
+        self._position: dict[Origin, int] = {}  # for the next CURRENT
+        self._can_lose_events = bool(before)  # a new subscriber has no position after which events could be missing
+        self._gaps_at_last_report: int | None = None
         self.interest = self._topics.interest
         self.scope = _format_event_scope(patterns)
         if requested and set(requested) != set(patterns):
             self.narrowing = scope_checksum(_format_event_scope(requested))
         self.noun = "events that this node retains" if retained else "events from now on"
 
+    def _advance(self, event: str) -> None:
+        self._stage = _TRANSITIONS.get((self._stage, event), self._stage)
+
     def snapshot_chunks(self) -> Iterator[Iterable[event_pb2.EventServiceSubscribeResponse]]:
         """Yield the retained events in delivery order, if the subscriber has asked for them."""
-        self._reading = self._retained
+        if self._wants_retained:
+            self._advance("replay begins")
         if self._begins_now:  # decided only now that the node is ready, since events of its first sync are not new
             self._before = self._store.events.last_delivered()
         return self._retained_chunks()
@@ -125,9 +147,9 @@ class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
         events = self._store.events
         skip_other_topics = self._topics.index_retained(events)
         following, overtaken = skip_other_topics(events.retained_numbers.start), 0
-        if self._is_continuing and self._has_unreported_loss():  # it may have occurred while the RESET was sent
+        if self._can_lose_events and self._has_unreported_loss():  # it may have occurred while the RESET was sent
             yield [self._reset_for_loss("events after this subscriber's position are no longer retained")]
-        while self._reading:
+        while self._stage in _REPLAYS:
             kept = events.retained_numbers
             if following < kept.start and self._before and not events.gaps.is_behind_horizon(self._before):
                 following = skip_other_topics(kept.start)  # the subscriber has received the expired events elsewhere
@@ -152,9 +174,10 @@ class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
                         break
             if not try_reserve_room(size + ITEM_BYTES * len(found)):
                 following, found = first, []
-            self._reading = following < kept.stop
+            if following >= kept.stop:
+                self._advance("replay ends")
             yield (_event_response(record, "") for record in found)
-        if self._report_position:  # a chunk is read only when the subscriber is caught up with the log
+        if self._wants_position:  # a chunk is read only when the subscriber is caught up with the log
             self._position = events.position()
 
     def change_responses(
@@ -167,11 +190,11 @@ class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
         for entry in entries:
             item = entry.item
             if type(item) is EventUpdate:
-                if not self._reading and self._is_wanted(item.record):
+                if self._stage not in _REPLAYS and self._is_wanted(item.record):
                     yield cache.get_or_build(entry, token(entry.number), _logged_event_response)
             elif type(item) is GapNotice:
                 yield self._reset_for_loss(item.cause)
-            elif type(item) is PositionNotice and self._report_position and (resume_token := token(entry.number)):
+            elif type(item) is PositionNotice and self._wants_position and (resume_token := token(entry.number)):
                 yield _position_response(item.position, resume_token)
 
     def _is_wanted(self, record: Record) -> bool:
@@ -185,12 +208,11 @@ class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
 
     def _has_unreported_loss(self) -> bool:
         gaps = self._store.events.gaps
-        is_reported = self._reported_loss and self._reported_gaps == gaps.count
-        return not is_reported and not gaps.can_continue(self._before)
+        return self._gaps_at_last_report != gaps.count and not gaps.can_continue(self._before)
 
     def reset_marker(self, cause: str) -> event_pb2.EventServiceSubscribeResponse:
         """Return RESET, which announces all retained events and says whether earlier ones may be lost."""
-        self._is_continuing = True
+        self._can_lose_events = True
         if self._has_unreported_loss():
             return self._reset_for_loss(cause)
         response = super().reset_marker(cause)
@@ -199,11 +221,11 @@ class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
 
     def rescope_marker(self, cause: str) -> event_pb2.EventServiceSubscribeResponse:
         """Report a gap, because nothing else tells the subscriber that it has lost a topic."""
-        self._is_continuing = True
+        self._can_lose_events = True
         return self._reset_for_loss(cause)
 
     def _reset_for_loss(self, cause: str) -> event_pb2.EventServiceSubscribeResponse:
-        self._reported_loss, self._reported_gaps = True, self._store.events.gaps.count
+        self._gaps_at_last_report = self._store.events.gaps.count
         response = super().reset_marker(f"{cause}; events may be lost")
         response.reset_cause = event_pb2.RESET_CAUSE_EVENTS_MAY_BE_LOST
         return response
@@ -212,15 +234,17 @@ class EventView(Markers[event_pb2.EventServiceSubscribeResponse]):
         self, cause: str, token: str, sync: common_pb2.SyncState
     ) -> event_pb2.EventServiceSubscribeResponse:
         """Return CURRENT, which separates retained from new events."""
-        response = super().current_marker("the subscription continues" if self._has_begun else cause, token, sync)
+        is_first = self._stage is _Stage.STARTING
+        response = super().current_marker(cause if is_first else "the subscription continues", token, sync)
         response.before.extend(common.encode_last(self._before))
         response.position.extend(common.encode_position(self._position))
-        self._position, self._has_begun = {}, True
+        self._position = {}
+        self._advance("CURRENT is sent")
         return response
 
     def last_responses(self, token: str) -> Iterable[event_pb2.EventServiceSubscribeResponse]:
         """The final position, so that a graceful restart of the node reports no loss."""
-        if self._report_position:
+        if self._wants_position:
             yield _position_response(common.encode_position(self._store.events.position()), token)
 
 
