@@ -40,7 +40,17 @@ async def test_from_env_reads_the_variables_of_the_command_line(
         async with Facade(kind.from_env(timeout=99), is_blocking=kind is Client) as client:
             assert (client.raw.addresses, client.raw.timeout) == ((absent, node.client_address), 99)
             assert (await client.status()).node_id == "a"
-        assert kind().addresses == ("127.0.0.1:7947",)
+        async with Facade(kind(), is_blocking=kind is Client) as client:
+            assert (client.raw.addresses, (await client.status()).node_id) == ((absent, node.client_address), "a")
+
+
+def test_a_client_with_an_address_sends_no_token_of_the_environment(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setenv("GOSSIP_TOKEN", "secret")
+    monkeypatch.setenv("GOSSIP_ADDRESS", "203.0.113.1:7947")
+    with pytest.raises(InvalidArgumentError, match="token"):  # it would travel without TLS
+        Client()
+    with Client("203.0.113.2:7947") as client:
+        assert client.addresses == ("203.0.113.2:7947",)
 
 
 @pytest.mark.parametrize(

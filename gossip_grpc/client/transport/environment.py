@@ -6,6 +6,7 @@ from typing import Any
 
 from gossip_grpc.client.transport.connections import check_addresses
 from gossip_grpc.common import parsing
+from gossip_grpc.common.instance_lists import zone_from_environment
 from gossip_grpc.errors import ConfigError, InvalidArgumentError
 from gossip_grpc.process.security import CertificateFiles, ClusterKeyFile
 
@@ -33,6 +34,8 @@ def client_arguments() -> dict[str, Any]:
     token_file = _read_variable("TOKEN_FILE")
     if token := Path(token_file) if token_file else _read_variable("TOKEN"):
         arguments["token"] = token
+    if zone := zone_from_environment():
+        arguments["zone"] = zone
     if given := _read_variable("INSECURE"):
         if (switch := parsing.match_choice(given, ("on", "off"))) is None:
             raise ConfigError(f"GOSSIP_INSECURE is {given!r}; set it to on or off")
