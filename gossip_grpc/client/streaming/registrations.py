@@ -13,7 +13,7 @@ from uuid import uuid4
 
 from gossip_grpc.client import arguments as checked
 from gossip_grpc.client.calls import Stream
-from gossip_grpc.client.operations.discovery import hold_instance
+from gossip_grpc.client.operations.registrations import hold_instance
 from gossip_grpc.client.results import Instance, Session
 from gossip_grpc.client.runners import AsyncStreamRunner, StreamRunner
 from gossip_grpc.client.streaming.background_stream import (

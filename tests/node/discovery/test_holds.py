@@ -7,7 +7,7 @@ import grpc
 import pytest
 
 from gossip_grpc import Node
-from gossip_grpc.client.operations import discovery
+from gossip_grpc.client.operations import discovery, registrations
 from gossip_grpc.client.streaming.balancing.balancer import Balancer
 from gossip_grpc.client.streaming.balancing.service_config import ServiceConfig
 from gossip_grpc.client.streaming.balancing.subchannels import Subchannel
@@ -22,7 +22,7 @@ from tests.support.processes import DEADLINE
 
 
 def register(client, port, hold):
-    request = discovery.build_registration("db", port, "192.0.2.7", (), None, hold=hold)
+    request = registrations.build_registration("db", port, "192.0.2.7", (), None, hold=hold)
     return AsyncRegistration(client, request, lambda _: None)
 
 
@@ -124,7 +124,7 @@ async def test_a_restored_instance_still_depends_on_its_hold(tmp_path):
     async with Node(config("a", data_dir=str(tmp_path))) as a:
         await a.wait_ready()
         hold = await acquire_without_renewals(a, 5)
-        request = discovery.build_registration("db", 1, "192.0.2.7", (), None, hold=hold)
+        request = registrations.build_registration("db", 1, "192.0.2.7", (), None, hold=hold)
         async with grpc.aio.insecure_channel(a.client_address) as channel:
             asked = discovery_pb2.DiscoveryServiceRegisterRequest(registration=request, ttl={"seconds": 600})
             await discovery_pb2_grpc.DiscoveryServiceStub(channel).Register(asked, timeout=DEADLINE)
