@@ -47,6 +47,11 @@ def host_of(caller: Caller) -> str:
     return caller.peer().rpartition(":")[0]
 
 
+def is_exempt(caller: Caller) -> bool:
+    """Whether the call has come through Consul's API while `consul_access` is open. No client can claim that."""
+    return getattr(caller, "is_exempt", False) is True
+
+
 def token_of(caller: Caller) -> str:
     """Return the caller's bearer token, or an empty string."""
     for name, value in caller.invocation_metadata() or ():

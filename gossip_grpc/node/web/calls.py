@@ -73,6 +73,7 @@ class HttpCaller:
     """The call context that servicers see for an HTTP request (see `calls.caller.Caller`)."""
 
     def __init__(self, exchange: HttpExchange, seconds: float | None = None) -> None:
+        self.is_exempt = exchange.is_exempt
         self._exchange = exchange
         self._end = None if seconds is None else exchange.received_at + seconds
 

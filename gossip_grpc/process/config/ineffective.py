@@ -10,6 +10,7 @@ _Values = Mapping[str, Any]
 
 _REQUIREMENTS: Mapping[str, tuple[str, Callable[[_Values], object]]] = {
     "http_origins": ("without http_listen", lambda values: values["http_listen"]),
+    "consul_access": ("without http_listen", lambda values: values["http_listen"]),
     "dns_domain": ("without dns_listen", lambda values: values["dns_listen"]),
     "history_max_bytes": ("without history_prefixes", lambda values: values["history_prefixes"]),
     "history_retention": ("without history_prefixes", lambda values: values["history_prefixes"]),

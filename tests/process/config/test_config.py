@@ -115,6 +115,7 @@ EXAMPLES: dict[str, tuple[str, object]] = {
     "join": ("a:1, [::1]:2,a:1,", ("a:1", "[::1]:2")),
     "cluster_key_file": ("/etc/cluster.key", "/etc/cluster.key"),
     "client_tls": ("off", "off"),
+    "consul_access": ("open", "open"),
     "access_file": ("/etc/access.toml", "/etc/access.toml"),
     "services_file": ("/etc/services.toml", "/etc/services.toml"),
     "insecure": ("on", "on"),

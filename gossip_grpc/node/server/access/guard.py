@@ -9,7 +9,7 @@ from gossip_grpc.errors import LocalError, NotReadyError, Reason
 from gossip_grpc.gen.gossip.v1 import (
     event_pb2,
 )
-from gossip_grpc.node.calls.caller import Caller, token_of
+from gossip_grpc.node.calls.caller import Caller, is_exempt, token_of
 from gossip_grpc.node.server.access.audit import AuditLog, audit_fields
 from gossip_grpc.node.server.access.closing import ConnectionCloser
 from gossip_grpc.node.server.access.rights import (
@@ -47,6 +47,9 @@ _WATCHED_DATA = {
     "/gossip.v1.SetService/Watch": Data.SET,
     "/gossip.v1.DiscoveryService/Watch": Data.SERVICE,
 }
+
+_KEYS_AND_SERVICES = {Data.KV: ("",), Data.SERVICE: ("",)}
+_EXEMPT_RIGHTS = Rights("consul_access", _KEYS_AND_SERVICES, _KEYS_AND_SERVICES)
 
 
 class Credential(NamedTuple):
@@ -254,6 +257,13 @@ class AccessGuard:
         except LocalError:
             return False
 
+    def may_see_services(self, caller: Caller) -> bool:
+        """Whether the access file, if there is one, lets a caller see any service."""
+        try:
+            return bool(self._find_rights(caller).reads.get(Data.SERVICE))
+        except LocalError:
+            return False
+
     def read_version(self) -> object:
         """Return a value that changes when the keys or the access file are reloaded."""
         return id(self._access and self._access.current), id(self._credentials and self._credentials.current)
@@ -267,7 +277,8 @@ class AccessGuard:
 
     def _check_key_token(self, caller: Caller) -> None:
         """The HTTP port takes the token of a cluster key in place of a certificate, but checks it only once."""
-        if self._list_key_tokens() and caller.peer().startswith("http:") and not self._is_key_token(token_of(caller)):
+        needs_token = self._list_key_tokens() and caller.peer().startswith("http:") and not is_exempt(caller)
+        if needs_token and not self._is_key_token(token_of(caller)):
             raise LocalError(
                 "the caller's token is from a cluster key that was removed; get the current one with `gossip-grpc key "
                 "token`",
@@ -284,6 +295,8 @@ class AccessGuard:
         return by_token.get(token_hash(token_of(caller)), "")
 
     def _find_rights(self, caller: Caller) -> Rights:
+        if is_exempt(caller) and not self.is_open:
+            return _EXEMPT_RIGHTS
         names = self._trust.list_names(caller)
         if self._access is None:
             return admin_rights(names[0] if names else "anyone")

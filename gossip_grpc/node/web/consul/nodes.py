@@ -4,6 +4,7 @@ from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import Member
 from gossip_grpc.node.discovery.voter_service import list_voter_instances
 from gossip_grpc.node.server.diagnostics.conditions import has_linearizable_conditions
+from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.queries import Query
 from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
@@ -47,9 +48,12 @@ def query_members(request: ConsulRequest) -> Query:
 
 def find_member(request: ConsulRequest, name: str) -> Member:
     """Return a member. It has only its name if the node has no record of it."""
-    engine = request.node.engine
-    record = engine.store.members().get(name)
-    return Member(node_id=name) if record is None else encode_member(engine, record, request.node.driver.now())
+    return _find_member(request.node, name)
+
+
+def _find_member(node: RunningNode, name: str) -> Member:
+    record = node.engine.store.members().get(name)
+    return Member(node_id=name) if record is None else encode_member(node.engine, record, node.driver.now())
 
 
 def query_self(request: ConsulRequest) -> Query:
@@ -64,21 +68,47 @@ def query_self(request: ConsulRequest) -> Query:
 
 
 def query_leader(request: ConsulRequest) -> Query:
-    return _query_constant(request, _find_leader(request))
+    return _query_constant(request, find_leader(request.node))
 
 
 def query_peers(request: ConsulRequest) -> Query:
-    voters = [addresses.join(one.address, one.port) for one in list_voter_instances(request.node.engine)]
-    return _query_constant(request, voters or list(filter(None, [_find_leader(request)])))
+    return _query_constant(request, list_peers(request.node))
 
 
-def _find_leader(request: ConsulRequest) -> str:
+def query_raft_configuration(request: ConsulRequest) -> Query:
+    """List the voters, as `consul operator raft list-peers` shows its servers."""
+    node, leader = request.node, find_leader(request.node)
+    members = [_find_member(node, name) for name in _name_voters(node)]
+    servers = [
+        {
+            "ID": one.node_id,
+            "Node": one.node_id,
+            "Address": one.peer_address,
+            "Leader": bool(leader) and one.peer_address == leader,
+            "Voter": True,
+        }
+        for one in members
+    ]
+    return _query_constant(request, {"Servers": servers})
+
+
+def list_peers(node: RunningNode) -> list[str]:
+    return [_find_member(node, name).peer_address for name in _name_voters(node)]
+
+
+def _name_voters(node: RunningNode) -> list[str]:
+    """Without voters, a node that has a majority stands in for them."""
+    voters = [one.node_id for one in list_voter_instances(node.engine)]
+    return voters or [node.config.node_id] * node.sync_state.has_majority
+
+
+def find_leader(node: RunningNode) -> str:
     """The leader is the deciding member, or the node itself if its site has no voters. A minority has none."""
-    node, address = request.node, ""
+    address = ""
     if node.sync_state.has_majority:
         has_voters = has_linearizable_conditions(node.engine)
         name = node.engine.conditions.order.select_member() if has_voters else node.config.node_id
-        address = find_member(request, name).peer_address
+        address = _find_member(node, name).peer_address
     return address
 
 
