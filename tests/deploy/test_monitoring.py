@@ -10,7 +10,7 @@ import pytest
 import yaml
 
 from gossip_grpc import Node
-from gossip_grpc.node.discovery import definitions
+from gossip_grpc.node.discovery import services_file
 from gossip_grpc.node.server.access import certificates
 from tests.node.web.test_http import ask
 from tests.support.nodes import config
@@ -66,7 +66,7 @@ async def test_a_diagnosis_has_all_that_a_report_needs_and_no_data_of_clients(tm
 async def test_files_that_cannot_be_used_and_ill_services_are_named_until_they_are_mended(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(definitions, "FILE_POLL_INTERVAL", 0.02)
+    monkeypatch.setattr(services_file, "FILE_POLL_INTERVAL", 0.02)
     monkeypatch.setattr(certificates, "CREDENTIALS_POLL_INTERVAL", 0.02)
     services, access = tmp_path / "services.toml", tmp_path / "access.toml"
     services.write_text(f'[[service]]\nname = "web"\nport = {closed_port().rpartition(":")[2]}\ncheck = "tcp://"\n')

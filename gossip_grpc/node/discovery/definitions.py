@@ -1,5 +1,6 @@
-"""Reads the services file: a TOML file with services that cannot register themselves, and with checks of the machine.
+"""Reads the services file, which has services that cannot register themselves, and checks of the machine.
 
+It is a TOML file, or the files of a Consul agent (`consul_folder.py`).
 The file is part of the node's configuration, so its checks may run commands, which checks from clients may not.
 """
 
@@ -9,12 +10,12 @@ from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
-from gossip_grpc.common import input_files, parsing, paths
+from gossip_grpc.common import consul_files, input_files, parsing, paths
 from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT, MAX_WEIGHT
 from gossip_grpc.errors import ConfigError, LocalError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
-from gossip_grpc.node.discovery import check_plans, instances, labels, rows
+from gossip_grpc.node.discovery import check_plans, consul_folder, instances, labels, rows
 from gossip_grpc.node.discovery.instances import MAX_INSTANCES
 from gossip_grpc.node.discovery.state import Definition
 from gossip_grpc.node.discovery.table import MAX_CHECKS, MAX_MACHINE_CHECKS
@@ -45,19 +46,38 @@ def read_services(path: str, address: str) -> list[Definition]:
     Raises:
         ConfigError: the file is invalid; the message has one line per error.
     """
-    return parse_services(path, read_text(path), address)[1:]
+    return parse_services(path, read_texts(path), address)[0][1:]
 
 
-def read_text(path: str) -> str:
-    """Read the file. A pipe is rejected, because opening it would block until there is a writer."""
+def read_texts(path: str) -> consul_files.Texts:
+    """Read the file, or the folder. A pipe is rejected, because opening it would block until there is a writer."""
     place = Path(path)
     if path != os.devnull and paths.exists(place) and not (paths.is_file(place) or paths.is_dir(place)):
         raise ConfigError(f"services_file: {path}: is not a regular file")
-    return input_files.read_text(path)
+    return consul_files.read_texts(path)
 
 
-def parse_services(path: str, text: str, address: str) -> list[Definition]:
-    """Return the checks of the machine as one definition, followed by the services. Raises ConfigError."""
+def parse_services(path: str, texts: consul_files.Texts, address: str) -> tuple[list[Definition], list[str]]:
+    """Return the checks of the machine as one definition followed by the services, and what in the files is ignored.
+
+    Raises:
+        ConfigError: a file is invalid.
+    """
+    if [name for name, _ in texts] == [path] and not path.endswith(consul_files.SUFFIXES):
+        found, ignored = _parse_toml(path, texts[0][1], address), list[str]()
+    else:
+        found, ignored = consul_folder.parse_files(texts, address)
+    if len(found) - 1 > MAX_INSTANCES:
+        raise ConfigError(
+            f"services_file: {path}: has {len(found) - 1:,} services, but a node accepts at most {MAX_INSTANCES:,}; "
+            "register the others at another node"
+        )
+    for one in found[1:]:
+        one.stored.file = parsing.escape_controls(one.stored.file or path)[-MAX_STORED_PATH_LENGTH:]
+    return found, ignored
+
+
+def _parse_toml(path: str, text: str, address: str) -> list[Definition]:
     table = input_files.parse_toml(path, text)
     if not table and path != os.devnull:
         raise ConfigError(
@@ -72,7 +92,6 @@ def parse_services(path: str, text: str, address: str) -> list[Definition]:
     for number, one in enumerate(given, 1):
         try:
             definition = _parse_service(one, address)
-            definition.stored.file = parsing.escape_controls(path)[-MAX_STORED_PATH_LENGTH:]
             if (earlier := found.setdefault(definition.id, definition)) != definition:
                 place = describe_instance(earlier.stored.instance)
                 raise ValueError(
@@ -91,11 +110,6 @@ def parse_services(path: str, text: str, address: str) -> list[Definition]:
             raise ValueError(f"several checks have the id {repeated[0]!r}; give each its own")
     except (LocalError, ValueError) as error:
         problems.append(f"services_file: {path}: check: {error}")
-    if len(found) > MAX_INSTANCES:
-        problems.append(
-            f"services_file: {path}: has {len(found):,} services, but a node accepts at most {MAX_INSTANCES:,}; "
-            "register the others at another node"
-        )
     if problems:
         raise ConfigError("\n".join(map(parsing.escape_controls, problems)))
     return [machine, *found.values()]

@@ -2,7 +2,7 @@
 
 import asyncio
 import math
-from collections.abc import Callable, Hashable, Iterator
+from collections.abc import Awaitable, Callable, Hashable, Iterator
 from contextlib import suppress
 from functools import partial
 from typing import Any, cast
@@ -51,6 +51,7 @@ class Registry:
             service, machine or member. All are woken when the sync status changes, and when the node stops.
         on_checks_change: called after each input that has changed the table or the status of a check, with the IDs of
             the checks that were added or removed, or have a new status.
+        reload_file: applies the services file at once, if the node has one.
     """
 
     def __init__(
@@ -65,6 +66,7 @@ class Registry:
         self.distances = ZoneDistances(driver, zone)
         self.waits = Waits()
         self.on_checks_change: list[Callable[[set[str]], None]] = []
+        self.reload_file: Callable[[], Awaitable[None]] | None = None
         self._write = write
         self._driver = driver
         self._timer: asyncio.Handle | None = None

@@ -83,7 +83,8 @@ def _is_about_servers(found: Difference, _: Snapshot) -> bool:
 RULES = (
     Rule(
         "unknown IDs",
-        "Consul has responded with 404 since 1.11, and so does a node. 1.7 responds with 200 or 500.",
+        "Consul has responded with 404 since 1.11, and 1.7 with 200 or 500. A node responds with 404, except to a"
+        " deregistration of an ID that no node has.",
         _is_unknown_id,
     ),
     Rule(

@@ -5,7 +5,7 @@ import pytest
 from gossip_grpc import Node
 from gossip_grpc.errors import ConfigError, InvalidArgumentError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
-from gossip_grpc.node.discovery import definitions, instances
+from gossip_grpc.node.discovery import definitions, instances, services_file
 from tests.support.nodes import config, until
 from tests.support.timing import shorten
 
@@ -68,7 +68,7 @@ async def test_a_stored_instance_is_restored_without_its_mapped_address_and_pass
 
 
 async def test_an_empty_services_file_deregisters_nothing(monkeypatch, tmp_path):
-    shorten(monkeypatch, definitions, "FILE_POLL_INTERVAL", 0.02)
+    shorten(monkeypatch, services_file, "FILE_POLL_INTERVAL", 0.02)
     (path := tmp_path / "services.toml").write_text('[[service]]\nname = "web"\nport = 80\n')
     async with Node(config(services_file=str(path))) as node:
         await until(lambda: len(node.registry))

@@ -292,6 +292,7 @@ BAD_TEXT: list[tuple[str, str, str]] = [
     ("join", "0.0.0.0:1", "means all interfaces"),
     ("insecure", "maybe", "one of off, on"),
     ("client_tls", "maybe", "one of off, on"),
+    ("consul_access", "on", "one of tls, token, open"),
     ("client_engine", "h2", "one of grpcio, nghttp2"),
     *((name, "$DIR/x", "this would be a relative path under") for name in FILES),
     ("peer_tls_name", "a b", "empty, or a DNS name"),

@@ -4,12 +4,13 @@ from functools import partial
 from typing import Any
 
 from gossip_grpc.common.instance_lists import find_weight_unit
-from gossip_grpc.errors import LocalError, NotFoundError, NotReadyError
+from gossip_grpc.errors import ConfigError, LocalError, NotFoundError, NotReadyError
 from gossip_grpc.gen.gossip.v1 import discovery_pb2
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import CheckStatus, Instance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredRegistration
 from gossip_grpc.node.discovery import folding, rows
 from gossip_grpc.node.discovery.check_plans import MAX_NOTES_LENGTH
+from gossip_grpc.node.discovery.consul_definitions import read_status
 from gossip_grpc.node.discovery.probes import Result as CheckOutcome
 from gossip_grpc.node.discovery.rows import OwnCheck, Row
 from gossip_grpc.node.server.access import callers
@@ -46,7 +47,10 @@ def _keep_exact_weights(stored: StoredRegistration, former: Row) -> None:
 
 
 async def deregister(request: ConsulRequest) -> Result:
-    found = agent_reads.find_registration(request, request.name, is_write=True)
+    try:
+        found = agent_reads.find_registration(request, request.name, is_write=True)
+    except NotFoundError as error:
+        return _accept_unknown_id(request, error, is_check=False)
     scope = discovery_pb2.DEREGISTER_SCOPE_NODE
     asked = discovery_pb2.DiscoveryServiceDeregisterScopedRequest(**_identify(found.instance), scope=scope, id=found.id)
     if (row := request.registry.state.table.rows.get(found.id)) is None or row.stored.file:
@@ -66,8 +70,19 @@ async def register_check(request: ConsulRequest) -> Result:
 
 
 async def deregister_check(request: ConsulRequest) -> Result:
-    check = _find_check(request)
+    try:
+        check = _find_check(request)
+    except NotFoundError as error:
+        return _accept_unknown_id(request, error, is_check=True)
     await _calls(request).remove_check(check, request.caller)
+    return Result()
+
+
+def _accept_unknown_id(request: ConsulRequest, error: NotFoundError, *, is_check: bool) -> Result:
+    """A repeated deregistration succeeds, as in Consul before 1.11. One that has reached the wrong node does not."""
+    request.node.guard.require_any_registration(request.caller)
+    if not request.name or agent_reads.list_other_nodes(request, is_check=is_check):
+        raise error
     return Result()
 
 
@@ -99,15 +114,24 @@ async def _set_maintenance(request: ConsulRequest, row: Row | None, subject: dic
         await _calls(request).apply(partial(table.start_maintenance, row, reason))
 
 
+async def reload(request: ConsulRequest) -> Result:
+    """Apply the services file now. It can define any service, so the caller must be one that may too."""
+    _authorize(request, "")
+    try:
+        if request.registry.reload_file is not None:
+            await request.registry.reload_file()
+    except ConfigError as error:
+        raise LocalError(f"the node keeps its services: {'; '.join(str(error).splitlines())}") from None
+    return Result()
+
+
 async def report(status: CheckStatus.ValueType, request: ConsulRequest) -> Result:
     return await _report(request, CheckOutcome(status, request.read_parameter("note")))
 
 
 async def update_check(request: ConsulRequest) -> Result:
     update = definitions.parse_body(request.body, ("Status", "Output"))
-    return await _report(
-        request, CheckOutcome(definitions.read_status(update, folding.NO_RESULT), update.read("Output", str))
-    )
+    return await _report(request, CheckOutcome(read_status(update, folding.NO_RESULT), update.read("Output", str)))
 
 
 async def _report(request: ConsulRequest, outcome: CheckOutcome) -> Result:

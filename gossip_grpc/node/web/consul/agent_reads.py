@@ -4,6 +4,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from copy import copy
 from http import HTTPStatus
+from itertools import chain
 
 from xxhash import xxh3_64_hexdigest
 
@@ -18,7 +19,7 @@ from gossip_grpc.node.web.consul.catalog import read_filter
 from gossip_grpc.node.web.consul.documents import Document, Machine, Registration
 from gossip_grpc.node.web.consul.queries import Query
 from gossip_grpc.node.web.consul.requests import ConsulRequest
-from gossip_grpc.node.web.consul.results import TEXT, Result, build_list_result
+from gossip_grpc.node.web.consul.results import TEXT, Result, build_list_result, build_map_result
 from gossip_grpc.process.security.access import matches_service
 
 _HEALTH_STATUSES = {
@@ -35,7 +36,7 @@ _UNKNOWN_HEALTH: Document = {"AggregatedStatus": "critical", "Service": None, "C
 def query_services(request: ConsulRequest) -> Query:
     async def read() -> Result:
         services = filter(is_wanted, map(_describe_service, _list_readable(request)))
-        return build_list_result(request, {service["ID"]: service for service in services})
+        return build_map_result(request, services, "ID")
 
     is_wanted = read_filter(request, "service")
     return Query(read)
@@ -52,8 +53,8 @@ def query_service(request: ConsulRequest) -> Query:
 def query_checks(request: ConsulRequest) -> Query:
     async def read() -> Result:
         found, machine = _list_readable(request), _describe_machine(request)
-        checks = [*machine.checks, *(check for one in found for check in documents.describe_checks(one, machine))]
-        return build_list_result(request, {check["CheckID"]: check for check in checks if is_wanted(check)})
+        checks = chain(machine.checks, (check for one in found for check in documents.describe_checks(one, machine)))
+        return build_map_result(request, filter(is_wanted, checks), "CheckID")
 
     is_wanted = read_filter(request, "check")
     return Query(read)
@@ -106,6 +107,12 @@ def find_registration(request: ConsulRequest, registration_id: str, *, is_write:
 
 def name_other_nodes(request: ConsulRequest, *, is_check: bool = False) -> str:
     """Say where the ID in the path is registered, because a load balancer may have sent the call to the wrong node."""
+    names = list_other_nodes(request, is_check=is_check)
+    return f"call the node where it was registered{': ' if names else ''}{', '.join(names[:10])}"
+
+
+def list_other_nodes(request: ConsulRequest, *, is_check: bool = False) -> list[str]:
+    """Return the other nodes that have the ID in the path, for a service that the caller may register."""
     guard, names = request.node.guard, set()
     for entries in request.registry.catalog.presence.by_node.values():
         for one in entries.values():
@@ -115,8 +122,7 @@ def name_other_nodes(request: ConsulRequest, *, is_check: bool = False) -> str:
                 )
                 if has_id and guard.may_register(request.caller, one.instance.service):
                     names.add(one.node_id)
-    names.discard(request.node.config.node_id)
-    return f"call the node where it was registered{': ' if names else ''}{', '.join(sorted(names)[:10])}"
+    return sorted(names - {request.node.config.node_id})
 
 
 def _check_ready(request: ConsulRequest, *, needs_file: bool = False) -> None:

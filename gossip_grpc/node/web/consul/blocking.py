@@ -14,10 +14,11 @@ from collections.abc import Hashable
 from contextlib import aclosing, closing, suppress
 from dataclasses import dataclass
 
+from gossip_grpc.node.discovery.consul_definitions import parse_seconds
 from gossip_grpc.node.response_budget import FREE_RESPONSE_BYTES, Reservation
 from gossip_grpc.node.watch.wakeups import MAX_WAKEUPS_PER_STEP, fan_out_pause
 from gossip_grpc.node.web.consul.queries import Query, Read, read_with_room
-from gossip_grpc.node.web.consul.requests import ConsulRequest, parse_seconds
+from gossip_grpc.node.web.consul.requests import ConsulRequest
 from gossip_grpc.node.web.consul.results import Result, Version, list_headers
 from gossip_grpc.node.web.http import HttpExchange, encode_response
 

@@ -7,14 +7,13 @@ from gossip_grpc.common.instance_lists import DEFAULT_WEIGHT
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import CheckResult, Instance
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import ExternalMachine, StoredRegistration
 from gossip_grpc.node.discovery import folding, instances, rows
+from gossip_grpc.node.discovery.consul_definitions import STATUSES, name_check
 from gossip_grpc.node.discovery.entries import PermanentEntry
 from gossip_grpc.node.discovery.folding import Listed
 from gossip_grpc.node.web.consul.filters import ANY_KEY
 from gossip_grpc.process.config import addresses
 
 type Document = dict[str, Any]
-
-STATUSES = {folding.PASSING: "passing", folding.WARNING: "warning", folding.CRITICAL: "critical"}
 
 _TYPES = {"heartbeat": "ttl", "command": "script"}
 
@@ -104,11 +103,6 @@ def describe_service(registration: Registration, unit: int) -> Document:
         },
         "EnableTagOverride": stored.enable_tag_override,
     } | ({"TaggedAddresses": dict(sorted(tagged.items()))} if tagged else {})
-
-
-def name_check(service: str) -> str:
-    """Return the default name of a service's check."""
-    return f"Service '{service}' check"
 
 
 def describe_check(node: str, check: CheckResult, registration: Registration | None = None) -> Document:

@@ -5,17 +5,17 @@ from collections.abc import Callable
 from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.discovery_pb2 import Check, CheckResult
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import ExternalMachine, StoredRegistration
-from gossip_grpc.node.discovery import folding, instances, labels
+from gossip_grpc.node.discovery import consul_definitions, folding, instances, labels
 from gossip_grpc.node.discovery.check_plans import check_labels
+from gossip_grpc.node.discovery.consul_definitions import Fields, unsupported_error
 from gossip_grpc.node.discovery.entries import PermanentEntry
 from gossip_grpc.node.discovery.external import ExternalChange, check_name
 from gossip_grpc.node.server.diagnostics.conditions import has_linearizable_conditions
 from gossip_grpc.node.server.servicers.external import ExternalCalls
 from gossip_grpc.node.server.servicers.permanent import PermanentCalls
 from gossip_grpc.node.web.consul import definitions
-from gossip_grpc.node.web.consul.definitions import Fields
 from gossip_grpc.node.web.consul.queries import check_synced
-from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
+from gossip_grpc.node.web.consul.requests import ConsulRequest
 from gossip_grpc.node.web.consul.results import Result
 
 _NODE_FIELDS = "Node", "Address", "Datacenter", "ID", "TaggedAddresses", "NodeMeta"
@@ -44,7 +44,7 @@ async def register(request: ConsulRequest) -> Result:
     if not ("Address" in body or skips_machine):
         raise LocalError("Address is missing; give the address of the node, or set SkipNodeUpdate", field="Address")
     machine, stored = _parse_machine(body), _parse_service(body) if "Service" in body else None
-    checks = [_parse_check(given, name) for given in definitions.list_checks(body)[::-1]]  # `Check` applies last
+    checks = [_parse_check(given, name) for given in consul_definitions.list_checks(body)[::-1]]  # `Check` applies last
 
     def edit(change: ExternalChange) -> None:
         if not (skips_machine and "" in change.records):
@@ -96,13 +96,18 @@ def _read_name(request: ConsulRequest, body: Fields) -> str:
 
 
 def _parse_service(body: Fields) -> StoredRegistration:
-    service = Fields(body.read("Service", dict), ("Service", *definitions.SERVICE_FIELDS, *_ECHOED_FIELDS), "Service.")
-    return definitions.convert_service(service, "Service", None)
+    service = Fields(
+        body.read("Service", dict), ("Service", *consul_definitions.SERVICE_FIELDS, *_ECHOED_FIELDS), "Service."
+    )
+    return consul_definitions.convert_service(service, "Service")
 
 
 def _parse_machine(body: Fields) -> ExternalMachine:
     address = body.read("Address", str) and instances.check_host(body.read("Address", str), "Address")
-    metadata, tagged = definitions.read_texts(body, "NodeMeta"), definitions.read_texts(body, "TaggedAddresses")
+    metadata, tagged = (
+        consul_definitions.read_texts(body, "NodeMeta"),
+        consul_definitions.read_texts(body, "TaggedAddresses"),
+    )
     labels.check_metadata(metadata, "NodeMeta")
     labels.check_metadata(tagged, "TaggedAddresses")
     labels.check_metadata({"ID": body.read("ID", str)}, "ID")
@@ -114,7 +119,11 @@ def _parse_check(given: object, machine_name: str) -> tuple[str, CheckResult]:
     check = Fields(given, (*_CHECK_FIELDS, *_PROBE_FIELDS, *_ECHOED_FIELDS), "Check.")
     if check.read("Node", str).lower() not in ("", machine_name.lower()):
         raise LocalError("Check.Node differs from Node; omit it", field="Check.Node")
-    if any(value for name, value in check.read("Definition", dict).items() if name.upper() in definitions.PROBE_KINDS):
+    if any(
+        value
+        for name, value in check.read("Definition", dict).items()
+        if name.upper() in consul_definitions.PROBE_KINDS
+    ):
         raise unsupported_error("a Definition, which nobody would run,", "register the service under agent/ instead")
     named = Check(
         id=check.read("CheckID", str) or check.read("Name", str),
@@ -125,7 +134,7 @@ def _parse_check(given: object, machine_name: str) -> tuple[str, CheckResult]:
         raise LocalError("a check needs a CheckID or a Name", field="Check.CheckID")
     check_labels(named)
     status, output = (
-        definitions.read_status(check, folding.CRITICAL),
+        consul_definitions.read_status(check, folding.CRITICAL),
         check.read("Output", str)[: instances.MAX_CAUSE_LENGTH],
     )
     result = CheckResult(id=named.id, name=named.name, notes=named.notes, status=status, output=output)

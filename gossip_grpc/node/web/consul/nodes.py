@@ -2,12 +2,13 @@
 
 from gossip_grpc.gen.gossip.v1 import cluster_pb2
 from gossip_grpc.gen.gossip.v1.cluster_pb2 import Member
+from gossip_grpc.node.discovery.consul_definitions import unsupported_error
 from gossip_grpc.node.discovery.voter_service import list_voter_instances
 from gossip_grpc.node.server.diagnostics.conditions import has_linearizable_conditions
 from gossip_grpc.node.server.running_node import RunningNode
 from gossip_grpc.node.web.consul import documents
 from gossip_grpc.node.web.consul.queries import Query
-from gossip_grpc.node.web.consul.requests import ConsulRequest, unsupported_error
+from gossip_grpc.node.web.consul.requests import ConsulRequest
 from gossip_grpc.node.web.consul.results import Result, build_list_result
 from gossip_grpc.node.wire.members import encode_member
 from gossip_grpc.process.config import addresses

@@ -1,5 +1,7 @@
 """Tokens in the URL, reads without a token, `consul_access`, redirects, and the spelling of headers."""
 
+# ruff: noqa: S106  the tokens are made up
+
 import asyncio
 from contextlib import closing
 from pathlib import Path

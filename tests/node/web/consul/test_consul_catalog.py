@@ -69,7 +69,7 @@ async def test_a_check_of_the_machine_applies_to_all_its_registrations_and_survi
         assert not await node.resolve("web")
         await put(node, "agent/check/deregister/memory")
         assert len(await node.resolve("web")) == 1
-        assert (await send(node, "PUT", "agent/check/deregister/memory")).status == 404
+        await put(node, "agent/check/deregister/memory")
 
 
 async def test_the_instances_of_a_stopped_node_stay_listed_as_failed(tmp_path):

@@ -8,7 +8,7 @@ import pytest
 
 from gossip_grpc import Node, ResourceExhaustedError
 from gossip_grpc.errors import LocalError
-from gossip_grpc.node.web.consul import definitions
+from gossip_grpc.node.discovery import consul_definitions
 from gossip_grpc.node.web.consul.definitions import parse_registration
 from tests.node.copies.test_copies import cut_off
 from tests.node.web.consul.calls import block, get, put, register, send, wait_for, wait_for_health
@@ -95,8 +95,9 @@ async def test_a_ttl_check_is_critical_at_first_and_after_it_expires(node: Node)
     await put(node, "agent/check/fail/service:web?note=disk%20full")
     assert (await get(node, "health/state/critical")).document[0]["Output"] == "disk full"
     assert (await send(node, "PUT", "agent/check/update/service:web", {"Status": "fine"})).status == 400
-    for unknown in ("check/pass/web", "check/pass/service:", "service/deregister/db", "service/deregister/"):
+    for unknown in ("check/pass/web", "check/pass/service:", "service/deregister/"):
         assert (await send(node, "PUT", f"agent/{unknown}")).status == 404
+    await put(node, "agent/service/deregister/db")
 
 
 async def test_a_full_node_publishes_changes_of_health_but_no_larger_definition() -> None:
@@ -122,7 +123,7 @@ async def test_a_full_node_publishes_changes_of_health_but_no_larger_definition(
 
 
 async def test_the_node_probes_an_instance_and_gives_up_on_it(node: Node, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(definitions, "MIN_DEREGISTER_AFTER", 1)
+    monkeypatch.setattr(consul_definitions, "MIN_DEREGISTER_AFTER", 1)
     async with await asyncio.start_server(lambda _, writer: writer.close(), "127.0.0.1", 0) as server:
         port = server.sockets[0].getsockname()[1]
         check = {"TCP": f"127.0.0.1:{port}", "Interval": 200_000_000, "DeregisterCriticalServiceAfter": "3s"}
@@ -187,7 +188,7 @@ async def list_reasons(node: Node) -> list[str]:
 async def test_maintenance_ends_when_the_node_gives_up_on_the_instance(
     node: Node, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(definitions, "MIN_DEREGISTER_AFTER", 1)
+    monkeypatch.setattr(consul_definitions, "MIN_DEREGISTER_AFTER", 1)
     await register(node, Check={"TTL": "1h", "Status": "passing", "DeregisterCriticalServiceAfter": "1s"})
     await put(node, "agent/service/maintenance/web?enable=true")
     await put(node, "agent/check/fail/service:web")
