@@ -27,6 +27,20 @@ def resident_bytes() -> int:
     return _read_statm(_RESIDENT)
 
 
+def share_one_heap() -> None:
+    """Make all threads allocate from one arena of glibc's malloc. Call this before any thread starts.
+
+    Otherwise memory that is freed in one thread's arena is of no use to the others. A node loads its disk in a thread,
+    so it would need room for its stored values, and again for those that replace them.
+    """
+    if sys.platform == "linux":
+        import ctypes
+
+        m_arena_max = -8
+        with suppress(OSError, AttributeError):  # another C library
+            ctypes.CDLL(None).mallopt(m_arena_max, 1)
+
+
 def _read_statm(field: int) -> int:
     try:
         return int(Path("/proc/self/statm").read_bytes().split()[field]) * mmap.PAGESIZE

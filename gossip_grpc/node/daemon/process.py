@@ -18,6 +18,7 @@ from functools import partial
 from typing import Any
 
 from gossip_grpc.common.platforms.file_limit import current_file_limit, is_short_of_files, raise_file_limit
+from gossip_grpc.common.platforms.process_data import share_one_heap
 from gossip_grpc.common.platforms.signals import STOP_SIGNALS, USER_SIGNALS, has_terminal
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.errors import ConfigError, NotNowError, NotReadyError, ProtocolError, UnavailableError
@@ -318,6 +319,7 @@ def keep_pauses_short() -> None:
 
 def run(loaded: Loaded, load: Callable[[], Loaded], signals: Signals) -> Exit:
     """Run a node in this process until a signal or `Leave` stops it."""
+    share_one_heap()
     config = loaded.config
     logs.configure(config.log_format, config.log_level)
     logs.take_over_stderr()
