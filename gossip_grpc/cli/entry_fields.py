@@ -31,7 +31,7 @@ _CONSUL_API_FIELDS = {
 }
 """Those of `GET /v1/kv/?recurse`, which, unlike an export, shows the keys that a session holds."""
 
-_CONSUL_LOCK_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
+CONSUL_LOCK_FLAGS = 0x2DDCCBC058A50C18, 0xE0F69A2BAA414DE0
 """The flags by which Consul's libraries mark the keys of locks and of semaphores."""
 
 
@@ -49,7 +49,7 @@ class HeldKeys:
             return False
         if "Key" in found:
             return bool(found.get("Session"))
-        if found.get("flags") in _CONSUL_LOCK_FLAGS:
+        if found.get("flags") in CONSUL_LOCK_FLAGS:
             return True
         if (key := str(found.get("key"))).endswith("/initialize"):
             folder = key.removesuffix("initialize")
