@@ -172,7 +172,7 @@ class CommandGroup(click.Group):
 
     def get_command(self, ctx: click.Context, cmd_name: str) -> click.Command | None:
         if cmd_name in self._elsewhere:
-            self.add_command(getattr(import_module(self._elsewhere[cmd_name]), cmd_name))
+            self.add_command(getattr(import_module(self._elsewhere[cmd_name]), cmd_name.replace("-", "_")))
         return super().get_command(ctx, cmd_name)
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:

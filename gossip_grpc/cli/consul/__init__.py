@@ -4,7 +4,11 @@ import click
 
 from gossip_grpc.cli.command_classes import CommandGroup
 
-_COMMANDS = {"sync": "gossip_grpc.cli.consul.sync"}
+_COMMANDS = {
+    "convert-acls": "gossip_grpc.cli.consul.convert_acls",
+    "convert-config": "gossip_grpc.cli.consul.convert_config",
+    "sync": "gossip_grpc.cli.consul.sync",
+}
 
 
 @click.group(cls=CommandGroup, elsewhere=_COMMANDS)
