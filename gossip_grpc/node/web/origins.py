@@ -69,7 +69,7 @@ class OriginRules:
 
     def _is_own(self, host: str) -> bool:
         name = _name_of(host)
-        return addresses.is_ip(name.strip("[]")) or name in self._names
+        return name in self._names or addresses.is_ip(name.strip("[]"))
 
     def _is_private(self, host: str) -> bool:
         """Whether only the site's own DNS can define a name, such as that of a container or a Kubernetes service."""

@@ -42,7 +42,8 @@ arrive, and delay the other responses."""
 
 def parse_wait(request: ConsulRequest) -> float:
     """Return the seconds for which a query may block."""
-    return min(parse_seconds(request.read_parameter("wait") or "0", "wait") or DEFAULT_WAIT, MAX_WAIT)
+    text = request.read_parameter("wait")
+    return min((text and parse_seconds(text, "wait")) or DEFAULT_WAIT, MAX_WAIT)
 
 
 @dataclass(slots=True, eq=False)
