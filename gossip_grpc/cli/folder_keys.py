@@ -7,6 +7,8 @@ doubt is an error.
 import os
 import re
 import stat
+import subprocess
+from collections.abc import Iterable, Iterator
 from pathlib import Path
 
 from gossip_grpc.cli import show
@@ -29,6 +31,9 @@ _EXPECTED = re.compile(r"(?i)\.(git.*|hg|svn|ds_store|\..*)|thumbs\.db|desktop\.
 _MOUNT_LINK = "..data"
 """In a volume of a ConfigMap or a Secret, the link to the current files. Kubernetes replaces it for an update."""
 
+_KEEP_FILES = frozenset({".gitkeep", ".keep"})
+"""Git has no empty folders, so these mark one that is meant to be empty."""
+
 
 class Folder:
     """The files of a folder. A key is the prefix and the file's path, with / on every system.
@@ -45,6 +50,8 @@ class Folder:
         self._limits = limits
         self._prefix = prefix
         self._skipped: set[str] = set()
+        self._empty: dict[str, Path] = {}  # by their prefixes
+        self._checkouts: dict[str, Path] = {}  # the folders in which Git may have left out files
         self._size = 0
         self._links: dict[Path, Path] = {}  # those that a deployment may switch while the files are read
         try:
@@ -70,13 +77,32 @@ class Folder:
         """Return whether a key would come from a file that exists but was skipped. Such a key is not pruned."""
         return any(key[: end.start()] in self._skipped for end in re.finditer(r"/|\Z", key))
 
+    def check_gone(self, keys: Iterable[str]) -> None:
+        """Raise ConfigError unless the files of these keys are certainly gone, and not only missing from this copy."""
+        if not (keys := sorted(keys)):
+            return
+        for prefix, folder in self._empty.items():
+            if key := next((key for key in keys if key.startswith(prefix)), None):
+                raise ConfigError(
+                    f"{folder} has no files, like a submodule that was not fetched or a volume that is not mounted, so "
+                    f"nothing was written or deleted. To delete keys such as {key!r}, remove that folder"
+                )
+        for prefix, folder in self._checkouts.items():
+            left_out = tuple(f"{prefix}{name}/" for name in _list_left_out(folder))
+            if key := next((key for key in keys if f"{key}/".startswith(left_out)), None):
+                raise ConfigError(
+                    f"a sparse checkout has left out the file of {key!r}, so nothing was written or deleted. Check out "
+                    f"all of {folder}"
+                )
+
     def _name_of(self, key: str) -> str:
         return key.removeprefix(self._prefix).rpartition("/")[2]
 
     def _read_folder(self, folder: Path, prefix: str, parents: tuple[Path, ...]) -> None:
-        if (link := folder / _MOUNT_LINK).is_symlink():
-            folder = self._links[link] = self._follow(link)
-        for path in sorted(folder.iterdir()):
+        paths, count = self._list_paths(folder), len(self.items)
+        if ".git" in paths or (not parents and any((above / ".git").exists() for above in folder.parents)):
+            self._checkouts[prefix] = folder
+        for _, path in sorted(paths.items()):
             key = prefix + path.name
             self._count_bytes(_NAME_BYTES)
             if _SKIPPED.fullmatch(path.name):
@@ -90,6 +116,22 @@ class Folder:
                 raise ConfigError(f"{os.fsencode(path)!r}: the name is not UTF-8; rename it") from None
             except LocalError as error:
                 raise ConfigError(f"{path}: {error}") from None
+        if len(self.items) == count and not _KEEP_FILES & paths.keys():
+            self._empty[prefix] = folder
+
+    def _list_paths(self, folder: Path) -> dict[str, Path]:
+        """Return a folder's entries by name. In a volume of Kubernetes, further volumes lie beside its own files."""
+        paths = {path.name: path for path in folder.iterdir()}
+        if not (link := folder / _MOUNT_LINK).is_symlink():
+            return paths
+        current = self._links[link] = self._follow(link)
+        # The links to the current files are updated only after the files.
+        others = {
+            name: path
+            for name, path in paths.items()
+            if not (path.is_symlink() and path.readlink() == Path(_MOUNT_LINK, name))
+        }
+        return {path.name: path for path in current.iterdir()} | others
 
     def _read_path(self, path: Path, key: str, parents: tuple[Path, ...]) -> None:
         target = self._follow(path) if path.is_symlink() or path.is_junction() else path
@@ -127,3 +169,18 @@ class Folder:
         self._size += size
         if self._size > MAX_FOLDER_BYTES:
             raise ConfigError(f"{self._root} is larger than {MAX_FOLDER_BYTES >> 20} MiB; load its folders one by one")
+
+
+def _list_left_out(folder: Path) -> Iterator[str]:
+    """Yield the paths below a folder of a Git checkout that are committed, but that a sparse checkout omits."""
+    top = next(above for above in (folder, *folder.parents) if (above / ".git").exists())
+    try:
+        if (data := top / ".git").is_file():  # of a submodule or a further worktree
+            data = top / data.read_text("utf-8", "surrogateescape").removeprefix("gitdir:").strip()
+        if not (data / "info" / "sparse-checkout").exists():
+            return
+        command = "git", "-c", "core.fsmonitor=", "ls-files", "-t", "-z"
+        listed = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=60).stdout
+    except OSError, subprocess.SubprocessError:
+        raise ConfigError(f"{top} may be a sparse checkout, and `git ls-files` fails there; nothing was done") from None
+    yield from (os.fsdecode(line[2:]) for line in listed.split(b"\0") if line.startswith(b"S "))

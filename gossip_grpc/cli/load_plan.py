@@ -40,6 +40,7 @@ class LoadPlan:
     Args:
         prefix: the keys to compare with. By default the entries' common prefix, to which a token may be limited.
         is_pruned: whether to delete a key with that prefix that the entries lack.
+        linearizable: whether the voters confirm the node's entries.
 
     Attributes:
         keys: the keys of the entries.
@@ -53,6 +54,8 @@ class LoadPlan:
         items: Iterable[Item],
         prefix: str = "",
         is_pruned: Callable[[str], bool] = lambda _: False,
+        *,
+        linearizable: bool = False,
     ) -> None:
         loaded = {item.key: (item, time.time() + item.ttl if isinstance(item.ttl, float) else 0.0) for item in items}
         self.keys = list(loaded)
@@ -61,7 +64,8 @@ class LoadPlan:
         self._new_keys = len(loaded)
         self._added_bytes = sum(count_bytes(item.value) for item, _ in loaded.values())
         self._key_bytes = sum(estimate_key_bytes(key, has_ttl=bool(end)) for key, (_, end) in loaded.items())
-        for entry in client.kv.list(prefix or find_common_prefix(loaded), 10_000) if loaded else ():
+        prefix = prefix or find_common_prefix(loaded)
+        for entry in client.kv.list(prefix, 10_000, linearizable=linearizable) if loaded else ():
             if entry.key in loaded:
                 self._compare(entry, *loaded[entry.key])
             elif is_pruned(entry.key):

@@ -1,13 +1,16 @@
 """`kv load` makes a prefix equal to a folder, as Git, editors and Kubernetes leave it."""
 
+import asyncio
 import json
 import os
+import subprocess
 from pathlib import Path
 
 import pytest
 
 from gossip_grpc.cli import folder_keys, folder_load
 from gossip_grpc.client import Client
+from gossip_grpc.client.operations.locks import release_lock
 from tests.cli.test_bulk import command
 from tests.cli.test_history import read_all
 from tests.cli.test_unsynced_node import without_seeds
@@ -105,6 +108,46 @@ async def test_a_mounted_config_map_is_read_even_before_its_links_are_updated(no
 
 
 @posix_only
+async def test_volumes_and_files_inside_a_mounted_config_map_are_read(node, tmp_path):
+    mount(tmp_path, "..1", {"same": "1"})
+    mount(tmp_path / "db", "..1", {"host": FILES["db/host"]})
+    fill(tmp_path, {"edited": "new"})
+    assert ((await sync(node, tmp_path)).stderr, await read_all(node)) == ("", NEW)
+
+
+@pytest.mark.parametrize("left", [".git", "lost+found/.x", "deeper/.hidden", None])
+@pytest.mark.parametrize("options", [(), ("--dry-run",)])
+async def test_a_subfolder_without_files_prunes_nothing(node, tmp_path, left, options):
+    await node.kv.put("app/db/host", "kept")
+    (fill(tmp_path, {"edited": "new"} | ({f"db/{left}": ""} if left else {})) / "db").mkdir(exist_ok=True)
+    done = await sync(node, tmp_path, *options)
+    assert (done.exit_code, "submodule" in done.stderr) == (2, True)
+    assert await read_all(node) == OLD | {"app/db/host": "kept"}
+
+
+async def test_a_subfolder_may_be_empty_if_it_is_marked_or_has_no_keys(node, tmp_path):
+    await node.kv.put("app/emptied/a", "x")
+    (fill(tmp_path, FILES | {"emptied/.gitkeep": ""}) / "unused").mkdir()
+    assert ((await sync(node, tmp_path)).exit_code, await read_all(node)) == (0, NEW)
+
+
+@pytest.mark.real
+async def test_a_sparse_checkout_prunes_only_if_it_has_all_files_of_the_folder(node, tmp_path):
+    def git(line):
+        settings = "-c", "user.name=test", "-c", "user.email=test@example.com"
+        subprocess.run(["git", *settings, *line.split()], cwd=tmp_path, check=True, capture_output=True)
+
+    fill(tmp_path, {f"config/{name}": text for name, text in FILES.items()} | {"config/web/a": "", "src/a": ""})
+    for line in ("init", "add .", "commit -m first", "sparse-checkout set config"):
+        git(line)
+    assert (await sync(node, tmp_path / "config")).stdout == "3 keys written, 1 deleted, 1 unchanged\n"
+    git("sparse-checkout set config/web")
+    done = await sync(node, tmp_path / "config")
+    assert (done.exit_code, "sparse checkout" in done.stderr) == (2, True)
+    assert await read_all(node) == NEW | {"app/web/a": ""}
+
+
+@posix_only
 async def test_a_mount_that_is_updated_during_the_read_changes_nothing(node, tmp_path, monkeypatch):
     mount(tmp_path, "..1", {"a": "1"})
     monkeypatch.setattr(folder_keys, "decode_if_text", lambda content: mount(tmp_path, "..2", FILES) or content)
@@ -171,6 +214,39 @@ async def test_a_concurrent_edit_fails_all_writes_and_deletes_together(node, tmp
     monkeypatch.setattr(folder_load, "split_batches", edit_and_split)
     done = await sync(node, fill(tmp_path, FILES))
     assert (done.exit_code, await read_all(node)) == (7, OLD | {"app/gone": "needed"})
+
+
+async def test_a_load_waits_for_another_and_compares_with_its_result(node, tmp_path):
+    async with node.lock("app/.kv-load"):
+        loading = asyncio.create_task(sync(node, fill(tmp_path, FILES)))
+        while not (loading.done() or (await node.locks("app/"))[0].waiters):  # noqa: ASYNC110 - there is no event
+            await asyncio.sleep(0.01)
+        await node.kv.put_many({"app/same": "of the other load", "app/added": "x"})
+    assert ((await loading).exit_code, await read_all(node), await node.locks()) == (0, NEW, [])
+
+
+async def test_a_load_that_has_lost_its_turn_writes_nothing(node, tmp_path, monkeypatch):
+    write = folder_load._write_batches  # noqa: SLF001 - the pause must lie between the comparison and the write
+
+    def lose_and_write(client, batches, hold):
+        client.run(release_lock(hold.name, hold.token))
+        write(client, batches, hold)
+
+    monkeypatch.setattr(folder_load, "_write_batches", lose_and_write)
+    assert ((await sync(node, fill(tmp_path, FILES))).exit_code, await read_all(node)) == (8, OLD)
+
+
+async def test_a_concurrent_edit_of_an_unchanged_key_is_reported(node, tmp_path, monkeypatch):
+    split = folder_load.split_batches
+
+    def edit_and_split(*arguments):
+        with Client(node.client_address) as other:
+            other.kv.put("app/same", "2")
+        return split(*arguments)
+
+    monkeypatch.setattr(folder_load, "split_batches", edit_and_split)
+    done = await sync(node, fill(tmp_path, FILES))
+    assert (done.exit_code, "has changed 'app/same'" in done.stderr) == (7, True)
 
 
 @pytest.mark.parametrize(("count", "size", "steps"), [(97, 1, 1), (98, 1, 2), (2, 2**17, 1), (2, 2**20, 3)])
