@@ -33,10 +33,16 @@ _INVALID_URL = (
 """It quotes nothing, because any part of a malformed URL may be a password."""
 
 
+_REPLACED = "the connection was replaced, as in a failover or a restart, so the scan could miss keys"
+
+
 class RedisReader(StoreReader):
     """Scans one database, at first for strings and then for sets.
 
     The strings come first because `put_many` buffers them, and the time in that buffer would lengthen their TTLs.
+
+    A cursor is valid only in the process that gave it, and another process accepts it silently. So the reader never
+    reconnects, and compares the server's ID at the end, in case a proxy has kept the connection across a failover.
     """
 
     def __init__(self, url: str, prefix: str, limits: Limits) -> None:
@@ -46,7 +52,8 @@ class RedisReader(StoreReader):
             ConfigError: the URL is invalid.
         """
         super().__init__(prefix, limits)
-        self._has_sets = False
+        self._has_sets = self._has_connected = False
+        self._run_id: object = None
         try:
             options = redis.connection.parse_url(url)  # type: ignore[no-untyped-call]  # redis-py lacks annotations
             # redis-py would take a path that is not a number for database 0.
@@ -54,7 +61,8 @@ class RedisReader(StoreReader):
                 raise ConfigError(_INVALID_URL)
             # Every version of Redis speaks protocol 2, and every proxy.
             defaults = {"password": os.environ.get("REDISCLI_AUTH"), "protocol": 2, "socket_timeout": 30}
-            pool = redis.ConnectionPool(**defaults | options | {"decode_responses": False})
+            fixed = {"decode_responses": False, "redis_connect_func": self._on_connect}
+            pool = redis.ConnectionPool(**defaults | options | fixed)
             pool.make_connection()  # checks the URL's options, without connecting
         except ValueError, TypeError, redis.RedisError:
             raise ConfigError(_INVALID_URL) from None
@@ -80,10 +88,18 @@ class RedisReader(StoreReader):
                 for key in (key for page in self._scan() for key, kind in page if kind == "set"):
                     yield from self._read_set(key)
 
+    def _on_connect(self, connection: Any) -> None:
+        if self._has_connected:
+            raise redis.RedisError(_REPLACED)
+        connection.on_connect()
+        self._has_connected = True
+
     @contextmanager
     def _record_error(self) -> Iterator[None]:
         try:
             yield
+            if self._run_id is not None and self._redis.info().get("run_id") != self._run_id:
+                raise redis.RedisError(_REPLACED)
         except redis.AuthenticationError:
             self.error = "Redis rejects the credentials; put the user in the URL, and the password in REDISCLI_AUTH"
         except (redis.RedisError, OSError) as error:
@@ -96,6 +112,7 @@ class RedisReader(StoreReader):
         except redis.ResponseError:
             self._notes.append("Redis denies INFO, so other databases or shards may have keys that are not counted")
             return
+        self._run_id = info.get("run_id")
         if info.get("cluster_enabled"):
             self._gaps.append("cannot load the other shards of this Redis Cluster, so load each of its primaries")
         if info.get("master_link_status", "up") != "up":

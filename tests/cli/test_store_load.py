@@ -14,7 +14,7 @@ from contextlib import ExitStack, suppress
 import pytest
 import redis
 
-from gossip_grpc.cli import etcd_keys
+from gossip_grpc.cli import etcd_keys, redis_keys
 from tests.cli.test_bulk import command, load
 from tests.cli.test_history import read_all
 from tests.support.nodes import wait_until
@@ -146,6 +146,53 @@ async def test_the_password_comes_from_the_environment_and_is_never_printed(node
         assert (done.exit_code, "REDISCLI_AUTH" in done.stderr, "s3cret" in done.output) == (2, True, False)
     monkeypatch.setenv("REDISCLI_AUTH", "s3cret")
     assert [(await command(node, "load", url + path)).exit_code for path in ("/one", "/0")] == [2, 0]
+
+
+@real
+@pytest.mark.parametrize("kind", ["string", "set"])
+async def test_a_replaced_connection_fails_the_copy(node, start_redis, monkeypatch, kind):
+    url, server = start_redis()
+    server.execute_command("ACL", "SETUSER", "reader", "on", "nopass", "~*", "+@all", "-info")
+    server.set("a", "1") if kind == "string" else server.sadd("a", "1")
+    split = redis_keys.split_batches
+
+    def disconnect_and_split(*arguments):
+        batches = list(split(*arguments))
+        if batches:
+            server.client_kill_filter(user="reader")
+        return batches
+
+    monkeypatch.setattr(redis_keys, "split_batches", disconnect_and_split)
+    done = await command(node, "load", url.replace("//", "//reader:x@"))
+    assert (done.exit_code, "the connection was replaced" in done.stderr) == (2, True)
+
+
+@real
+async def test_a_proxy_that_changes_its_server_within_a_connection_fails_the_copy(node, start_redis):
+    urls, servers = zip(start_redis(), start_redis(), strict=True)
+    for server in servers:
+        server.set("a", "1")
+
+    async def relay(reader, writer):
+        with ExitStack() as stack:
+            stack.callback(writer.close)
+            ends = [await asyncio.open_connection("127.0.0.1", int(url.rpartition(":")[2])) for url in urls]
+            answers = [asyncio.create_task(pass_on(answers, writer)) for answers, _ in ends]
+            for task, (_, end) in zip(answers, ends, strict=True):
+                stack.callback(end.close)
+                stack.callback(task.cancel)
+            has_moved = False
+            while data := await reader.read(65_536):
+                has_moved |= b"SCAN" in data
+                ends[has_moved][1].write(data)
+
+    async def pass_on(reader, writer):
+        while data := await reader.read(65_536):
+            writer.write(data)
+
+    async with await asyncio.start_server(relay, "127.0.0.1", 0) as proxy:
+        done = await command(node, "load", f"redis://127.0.0.1:{proxy.sockets[0].getsockname()[1]}")
+    assert (done.exit_code, "the connection was replaced" in done.stderr) == (2, True)
 
 
 @real
