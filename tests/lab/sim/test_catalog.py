@@ -15,6 +15,7 @@ CATALOG_FAULTS = {
     "registrations-of-the-dead-hidden": ("failures", "machine-with-a-registration-dies"),
     "members-change-no-list": ("indexes", "machine-with-a-registration-dies"),
     "each-outage-restarts-the-grace": ("dead", "restarts-faster-than-probes"),
+    "announced-restart-ignored": ("missing", "announced-restart-with-a-local-instance"),
     "start-publishes-unchecked": ("missing", "short-crash-with-a-probe"),
     "start-distrusts-heartbeats": ("missing", "restart-between-heartbeats"),
     "old-record-not-written": ("rollback", "rollback-and-upgrade"),

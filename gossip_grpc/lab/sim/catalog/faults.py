@@ -68,6 +68,16 @@ def each_outage_restarts_the_grace() -> list[Patch]:
     return [(standing, "update_standing", restart)]
 
 
+def announced_restart_ignored() -> list[Patch]:
+    """The instances on a node's machine get only the short grace, although the node has said that it will restart."""
+    update = standing.update_standing
+
+    def shorten(entry: PermanentEntry, owner: standing.Owner, failover_grace: float, now: float) -> None:
+        update(entry, owner, failover_grace if entry.can_fail_over or not owner.is_down else 0.0, now)
+
+    return [(standing, "update_standing", shorten)]
+
+
 def start_publishes_unchecked() -> list[Patch]:
     """A node that has restarted replaces the last verdict before it has a new one."""
     return [(Row, "has_verdict", property(lambda _: True))]
@@ -133,6 +143,7 @@ PLANTS = (
     failing_registrations_add_tags,
     registrations_of_the_dead_hidden,
     each_outage_restarts_the_grace,
+    announced_restart_ignored,
     start_publishes_unchecked,
     start_distrusts_heartbeats,
     members_change_no_list,
