@@ -1199,13 +1199,12 @@ def test_a_batch_is_written_completely_or_not_at_all() -> None:
 
 def test_a_key_can_be_written_deleted_and_written_again() -> None:
     engine = ready_engine()
-    assert engine.writes.delete("x", 1.0) is None
+    assert engine.writes.delete("x", 1.0).is_tombstone
     record = engine.writes.put("x", b"1", 1.0)
     assert engine.store.registers.get("x") is record
     tombstone = engine.writes.delete("x", 1.0)
-    assert tombstone is not None
     assert tombstone.is_tombstone
-    assert engine.writes.delete("x", 1.0) is None
+    assert engine.writes.delete("x", 1.0).clock > tombstone.clock
     assert engine.writes.put("x", "", 1.0).content == ""
 
 

@@ -179,12 +179,11 @@ def test_a_delete_acts_on_hidden_keys_and_elements() -> None:
     assert (other.store.registers.get("k"), other.store.sets.elements("s")) == (None, {})
 
 
-def test_deleting_an_expired_key_writes_one_tombstone_against_a_late_touch() -> None:
+def test_deleting_an_expired_key_writes_a_tombstone_against_a_late_touch() -> None:
     engine = start()
     engine.writes.put("k", "v", 0.0, ttl=1)
     engine.tick(1.0)
     assert engine.writes.delete("k", 1.0).is_tombstone
-    assert engine.writes.delete("k", 1.0) is None
 
 
 # Set elements

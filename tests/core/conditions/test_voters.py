@@ -88,7 +88,7 @@ def test_calls_wait_while_too_many_writes_are_unconfirmed(monkeypatch):
     monkeypatch.setattr("gossip_grpc.core.conditions.decider.MAX_WAITING_CALLS", 1)
     world = play(f"{DECLARED}; at 1900ms update n1 list", 2.0)
     deletion, queued = decide(world, "n1", Change([], [], ["absent"])), decide(world, "n1", creation("queued"))
-    assert (deletion.records, deletion.outcome, queued.obstacle) == ([], Outcome.PENDING, None)
+    assert (deletion.absent_keys, deletion.outcome, queued.obstacle) == ({"absent"}, Outcome.PENDING, None)
     assert "waiting for the voters" in str(decide(world, "n1", creation("key")).obstacle)
     world.run_until(2.1)
     assert deletion.outcome is queued.outcome is Outcome.CONFIRMED

@@ -433,15 +433,12 @@ async def test_every_node_of_a_site_knows_what_other_sites_lack(monkeypatch):
         await until(lambda: count() == [0, 0, 0])
 
 
-async def test_a_repeated_delete_is_in_the_session():
+async def test_a_repeated_removal_is_in_the_session():
     async with Node(config()) as node:
-        await node.kv.put("key", "value")
         await node.set.add("set", "element")
         await node.counter.add("reset")
         await node.counter.add("deleted")
         for delete in (
-            lambda client: client.kv.delete("key"),
-            lambda client: client.kv.apply(delete=["key"]),
             lambda client: client.set.remove("set", "element"),
             lambda client: client.counter.reset("reset"),
             lambda client: client.counter.delete("deleted"),
@@ -454,16 +451,6 @@ async def test_a_repeated_delete_is_in_the_session():
             assert sessions[0] == sessions[1] != ()
 
 
-async def test_a_repeated_delete_has_the_clock_of_the_first():
-    """A mirror hides every put with a lower clock than the token's, for 30 s."""
-    async with Node(config()) as node, grpc.aio.insecure_channel(node.client_address) as channel:
-        delete, request = kv_pb2_grpc.KeyValueServiceStub(channel).Delete, kv_pb2.KeyValueServiceDeleteRequest(key="k")
-        await node.kv.put("k", "value")
-        first = await delete(request)
-        await node.kv.put("other", "advances the clock")
-        assert (await delete(request)).session == first.session
-
-
 async def test_a_repeated_delete_of_many_keys_demands_no_write_that_its_node_lacks():
     async with Node(config()) as node, AsyncClient(node.client_address) as client:
         crashed = Origin("crashed", 1)
@@ -472,7 +459,7 @@ async def test_a_repeated_delete_of_many_keys_demands_no_write_that_its_node_lac
         async with grpc.aio.insecure_channel(node.client_address) as channel:
             request = kv_pb2.KeyValueServiceDeleteManyRequest(entries=[{"key": "before"}, {"key": "after"}])
             session = (await kv_pb2_grpc.KeyValueServiceStub(channel).DeleteMany(request)).session
-        assert [[dot.sequence for dot in dots] for dots in (session.complete, session.dots)] == [[1], [3]]
+        assert [dot.origin.node_id for dot in (*session.complete, *session.dots)] == ["a"]
         client.adopt(Session.from_message(session))
         assert await client.kv.get("after", default=None) is None
 

@@ -43,7 +43,7 @@ async def test_a_touch_extends_a_key_at_any_node_and_says_whether_it_exists():
             await client.kv.touch("plain", None)
 
 
-@pytest.mark.parametrize("call", ["get", "get_many", "linearizable", "delete", "touch", "set"])
+@pytest.mark.parametrize("call", ["get", "get_many", "linearizable", "touch", "set"])
 async def test_a_call_that_finds_nothing_gives_a_session_that_covers_the_purged_delete(call):
     async with Node(config()) as node, AsyncClient(node.client_address) as client:
         await node.kv.put("key", "v")
@@ -53,7 +53,6 @@ async def test_a_call_that_finds_nothing_gives_a_session_that_covers_the_purged_
             "get": lambda: client.kv.get("key", default=None),
             "get_many": lambda: client.kv.get_many(["key"]),
             "linearizable": lambda: client.kv.get("key", default=None, linearizable=True),
-            "delete": lambda: client.kv.delete("key"),
             "touch": lambda: client.kv.touch("key", 1),
             "set": lambda: client.set.remove("set", "element"),
         }

@@ -135,8 +135,8 @@ class KeyValueServiceServicer:
         raise NotImplementedError('Method not implemented!')
 
     def Delete(self, request, context):
-        """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
-        Delete is unconditional.
+        """Deletes one key on all nodes. Like Put, Delete is unconditional. Deleting a key that the node does not have is no
+        error, and removes an earlier value that has not reached the node yet.
         """
         context.set_code(grpc.StatusCode.UNIMPLEMENTED)
         context.set_details('Method not implemented!')

@@ -56,8 +56,8 @@ class KeyValueServiceStub:
     change too, use Apply, or counters and sets, which merge.
     """
     Delete: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteRequest, _kv_pb2.KeyValueServiceDeleteResponse]
-    """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
-    Delete is unconditional.
+    """Deletes one key on all nodes. Like Put, Delete is unconditional. Deleting a key that the node does not have is no
+    error, and removes an earlier value that has not reached the node yet.
     """
     Touch: _grpc.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceTouchRequest, _kv_pb2.KeyValueServiceTouchResponse]
     """Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
@@ -138,8 +138,8 @@ class KeyValueServiceAsyncStub(KeyValueServiceStub):
     change too, use Apply, or counters and sets, which merge.
     """
     Delete: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceDeleteRequest, _kv_pb2.KeyValueServiceDeleteResponse]  # type: ignore[assignment]
-    """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
-    Delete is unconditional.
+    """Deletes one key on all nodes. Like Put, Delete is unconditional. Deleting a key that the node does not have is no
+    error, and removes an earlier value that has not reached the node yet.
     """
     Touch: _aio.UnaryUnaryMultiCallable[_kv_pb2.KeyValueServiceTouchRequest, _kv_pb2.KeyValueServiceTouchResponse]  # type: ignore[assignment]
     """Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
@@ -241,8 +241,8 @@ class KeyValueServiceServicer(metaclass=_abc_1.ABCMeta):
         request: _kv_pb2.KeyValueServiceDeleteRequest,
         context: _ServicerContext,
     ) -> _typing.Union[_kv_pb2.KeyValueServiceDeleteResponse, _abc.Awaitable[_kv_pb2.KeyValueServiceDeleteResponse]]:
-        """Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
-        Delete is unconditional.
+        """Deletes one key on all nodes. Like Put, Delete is unconditional. Deleting a key that the node does not have is no
+        error, and removes an earlier value that has not reached the node yet.
         """
 
     @_abc_1.abstractmethod

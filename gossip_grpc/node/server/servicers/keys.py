@@ -11,7 +11,7 @@ from typing import Any
 
 from gossip_grpc.core.conditions.changes import find_last_writes
 from gossip_grpc.core.model.limits import MAX_BATCH, RESERVED_PREFIX, is_internal_key
-from gossip_grpc.core.model.records import Dot, Kind, Lease, Record
+from gossip_grpc.core.model.records import Dot, Lease, Record
 from gossip_grpc.core.writing.writes import PutEntry
 from gossip_grpc.errors import LocalError, NotFoundError, ProtocolError
 from gossip_grpc.gen.gossip.v1 import (
@@ -26,7 +26,7 @@ from gossip_grpc.node.conditions.messages import check_read_keys, encode_entries
 from gossip_grpc.node.history.recorder import HistoryRecorder
 from gossip_grpc.node.peers.protocol import check_size
 from gossip_grpc.node.server.running_node import RunningNode
-from gossip_grpc.node.server.servicers.removals import cover_earlier_writes, write_batch_removal
+from gossip_grpc.node.server.servicers.removals import cover_earlier_writes
 from gossip_grpc.node.watch.encoded_keys import EncodedKeyCache
 from gossip_grpc.node.watch.key_views import KeyValueView
 from gossip_grpc.node.wire import common
@@ -132,25 +132,12 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
     async def Delete(
         self, request: kv_pb2.KeyValueServiceDeleteRequest, context: Any
     ) -> kv_pb2.KeyValueServiceDeleteResponse:
-        earlier: Record | None = None
-
         def delete(now: float) -> tuple[kv_pb2.KeyValueServiceDeleteResponse, list[Dot]]:
-            nonlocal earlier
             self._check_client_key(request.key)
-            stored = self._node.engine.store.get(Kind.REGISTER, request.key)
             (found,), dots = self._delete_keys([request.key], now)
-            if stored is not None and stored.dot in dots:
-                earlier = stored
-            response = kv_pb2.KeyValueServiceDeleteResponse(found=found)
-            if not dots:
-                common.add_purged_writes(response.session, self._node.engine.store)
-            return response, dots
+            return kv_pb2.KeyValueServiceDeleteResponse(found=found), dots
 
-        response = await self._node.write(request, context, delete)
-        if earlier is not None:
-            # Mirrors hide the puts below this clock, even those that win over the tombstone.
-            response.session.clock = earlier.clock
-        return response
+        return await self._node.write(request, context, delete)
 
     async def Touch(
         self, request: kv_pb2.KeyValueServiceTouchRequest, context: Any
@@ -181,22 +168,19 @@ class KeyValueServicer(kv_pb2_grpc.KeyValueServiceServicer):
             for index, key in enumerate(keys):
                 self._check_client_key(key, f"entries[{index}].key")
             found, dots = self._delete_keys(keys, now)
-            response = kv_pb2.KeyValueServiceDeleteManyResponse(found=found)
-            if len(dots) < len(set(keys)):
-                common.add_purged_writes(response.session, self._node.engine.store)
-            return response, dots
+            return kv_pb2.KeyValueServiceDeleteManyResponse(found=found), dots[-1:]
 
-        return await write_batch_removal(self._node, request, context, delete)
+        response = await self._node.write(request, context, delete)
+        cover_earlier_writes(response.session)
+        return response
 
     def _delete_keys(self, keys: list[str], now: float) -> tuple[list[bool], list[Dot]]:
-        """Delete keys. Returns whether each had a value, and the dots of their tombstones, old or new."""
+        """Delete keys. Returns whether each had a value, and the dots of the tombstones."""
         store = self._node.engine.store
-        stored = {key: record for key in keys if (record := store.get(Kind.REGISTER, key)) is not None}
-        has_value = {key for key, record in stored.items() if not store.leases.has_expired(record, now)}
-        deleted = {record.slot: record for record in self._node.engine.writes.apply_batch((), keys, now)}
-        first_index = {key: index for index, key in reversed(list(enumerate(keys)))}
-        found = [key in deleted and key in has_value and first_index[key] == index for index, key in enumerate(keys)]
-        return found, [deleted.get(key, record).dot for key, record in stored.items()]
+        stored = (record for record in find_last_writes(store, keys) if not record.is_tombstone)
+        has_value = {record.slot: True for record in stored if not store.leases.has_expired(record, now)}
+        tombstones = self._node.engine.writes.apply_batch((), keys, now)
+        return [has_value.pop(key, False) for key in keys], [record.dot for record in tombstones]
 
     async def Apply(
         self, request: kv_pb2.KeyValueServiceApplyRequest, context: Any

@@ -87,7 +87,7 @@ final class Calls {
     if (rule == Retry.RETRY_WITH_REQUEST_ID) {
       request = (Q) withRequestId((Message) given, options.getDeadline());
     }
-    if (request instanceof Message message) { // also a write: a delete does nothing at a node that still lacks the key
+    if (request instanceof Message message) { // also a write: it must replace the values that the receipt covers
       request = (Q) concern.addSession(message);
     }
     if (request instanceof ClusterServiceWaitForCopiesRequest wait && wait.getSession().getIsPartial()) { // a node of release 0.12.0 would confirm it
