@@ -1,9 +1,9 @@
 """Atomic batches: writes of several keys that become visible together at every node.
 
-The records of a batch have consecutive sequences of one origin, and **one clock**. Every other write of a key advances
-the clock, or is marked as a touch, which belongs to no batch. So a batch is recognizable wherever its records are,
-including on disk and behind a relay of an older release. The common clock also makes two concurrent batches resolve
-alike for all the keys that they share.
+The records of a batch have consecutive sequences of one origin, and **one clock**, which that origin takes for no other
+write. The pair is the batch's ID. A touch repeats its parent's clock, but is marked as a touch, which belongs to no
+batch. So the ID survives wherever the records do, including on the disk of an older release and behind its relay. The
+common clock also makes two concurrent batches resolve alike for all the keys that they share.
 
 A record does not say how large its batch is, so a receiver cannot wait for the rest. Instead, each sender keeps a batch
 in one message, and each receiver merges a message in one step.
@@ -14,7 +14,7 @@ from collections.abc import Collection, Iterator, Sequence
 from gossip_grpc.core.model.records import Kind, Lease, Record, Value
 
 MAX_ATOMIC_KEYS = 100
-"""The most writes in an atomic batch. Larger batches are replicated like single writes."""
+"""The most writes in an atomic batch. A larger call is written as several batches."""
 
 MAX_ATOMIC_BYTES = 256 << 10
 """The most bytes of values in an atomic batch: its message takes two seconds at 1 Mbit/s."""
@@ -23,6 +23,16 @@ MAX_ATOMIC_BYTES = 256 << 10
 def fits_atomic_batch(contents: Collection[Value | Lease | None]) -> bool:
     """Whether writes of keys with these contents are few and small enough to be replicated as a whole."""
     return len(contents) <= MAX_ATOMIC_KEYS and sum(map(_encoded_size, contents)) <= MAX_ATOMIC_BYTES
+
+
+def list_batch_sizes(contents: Sequence[Value | Lease | None]) -> list[int]:
+    """Divide the writes of distinct keys into atomic batches, and return the length of each."""
+    if len(contents) < 2 or fits_atomic_batch(contents):
+        return [len(contents)]
+    step = min(MAX_ATOMIC_KEYS, len(contents) // 2)
+    return [
+        size for first in range(0, len(contents), step) for size in list_batch_sizes(contents[first : first + step])
+    ]
 
 
 def is_same_batch(one: Record, other: Record) -> bool:

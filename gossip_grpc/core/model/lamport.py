@@ -49,9 +49,12 @@ MAX_SESSION_ADVANCE = 2**24
 SESSION_SKEW_ALLOWANCE = 10.0
 """Seconds by which a session's clock may always be ahead of wall time, since it comes from another node's clock."""
 
-LANES = 8
-"""The members of a larger cluster share lanes. A write skips up to twice this many ticks, so a node must stay well
-below `TICKS_PER_SECOND / (2 * LANES)` calls a second, or its clock would run ahead."""
+LANES, MAX_LANES = 8, 128
+"""The fewest and the most lanes. The members of a larger cluster share them.
+
+A write skips up to two ticks for each lane, which must not let the clock run ahead. So the most is less than one hop
+between nodes takes, and a node uses the fewest while its writes follow each other closely.
+"""
 
 
 def max_accepted_clock(unix_time: float) -> int:
@@ -64,15 +67,16 @@ class LamportClock:
 
     Attributes:
         uses_wall_time: whether the clock is hybrid now. Otherwise it only counts.
-        lane: the node's position among the members.
+        lane: the node's position among the members, and in `lanes` their number, rounded up to a power of two.
         wall_correction: seconds to add to the time that `tick` is given, which is derived from a coarser clock.
     """
 
-    __slots__ = ("_session_advance", "lane", "time", "uses_wall_time", "wall_correction")
+    __slots__ = ("_idle_at", "_session_advance", "lane", "lanes", "time", "uses_wall_time", "wall_correction")
 
     def __init__(self, time: int = 0) -> None:
         self.time = time
-        self.lane = 0
+        self.lane, self.lanes = 0, LANES
+        self._idle_at = 0.0  # the Unix time from which the next write may use all lanes
         self.uses_wall_time = False
         self.wall_correction = 0.0
         self._session_advance = 0  # total advance caused by sessions
@@ -88,7 +92,9 @@ class LamportClock:
         """Like `tick`, for a plain write of keys."""
         time = self.tick(unix_time)
         if self.uses_wall_time:
-            self.time = time = time + (2 * self.lane - time) % (2 * LANES)
+            lanes = self.lanes if unix_time >= self._idle_at else LANES
+            self.time = time = time + (2 * self.lane - time) % (2 * lanes)
+            self._idle_at = unix_time + 4 * self.lanes / TICKS_PER_SECOND
         return time
 
     def tick_odd(self) -> int:

@@ -17,9 +17,11 @@ its parent's clock, and carries the value, so that a node where the key has expi
 **Versions.** Clients order a key's values by `version_of`. A fresh write has its clock, a touch its parent's
 number, and a conditional write the next odd number after its parent's, and after its root. So the number stays near
 the root, and rises when a later plain write wins. It can fall only if that write is fewer ticks after the root than
-twice the number of conditional writes since. No two writes share a number, because the clocks of plain writes are
-even and differ by node (model/lamport.py), and those of conditional writes are odd. A member of release 0.13.0 would
-drop the number, so a conditional write has its clock instead until the cluster's feature level has risen.
+twice the number of conditional writes since. No integer can avoid that: any number of conditional writes may have to
+fit between two plain ones, whose nodes know nothing of them. Concurrent writes get different numbers, because the
+clocks of plain writes are even and differ by lane (model/lamport.py), and those of conditional writes are odd. A member
+of release 0.13.0 would drop the number, so a conditional write has its clock instead until the cluster's feature level
+has risen.
 
 **Purged deletes.** A touch may arrive after the delete that beats it was purged. Its node then covers the touched
 version, but holds neither that nor a successor. Such a touch is an *orphan*: it is not shown, and the node writes a

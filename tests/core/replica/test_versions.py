@@ -4,7 +4,7 @@ import pytest
 
 from gossip_grpc.core.model.atomic_batches import is_same_batch
 from gossip_grpc.core.model.lamport import LANES, TICKS_PER_SECOND, LamportClock
-from gossip_grpc.core.model.records import Kind, flags_of, version_of
+from gossip_grpc.core.model.records import Kind, Origin, flags_of, version_of
 from gossip_grpc.core.replica.lineages import MAX_ROOT_AGE, derive_conditional
 from gossip_grpc.core.writing.writes import PutEntry
 from tests.core.test_short_lived import start, sync
@@ -54,6 +54,33 @@ def test_nodes_that_count_on_from_a_clock_that_is_ahead_share_no_version():
             versions.append(version_of(update(engine.store)))
         assert len(set(versions[-6::2])) == 3
     assert set(versions[::2]).isdisjoint(versions[1::2])
+
+
+def start_among(count, number):
+    origins = [Origin(f"n{index:03}", 1) for index in range(count)]
+    engine = start(origins.pop(number))
+    engine.store.merge([member(one, has_hybrid_clock=True) for one in origins], 0.0)
+    engine.write_order.is_hybrid = True
+    engine.write_order.update_members(engine.store.members(), ())
+    engine.store.clock.witness(10**9)
+    return engine
+
+
+def test_the_members_of_a_large_cluster_share_no_version():
+    engines = [start_among(100, number) for number in range(0, 100, LANES)]
+    assert len({version_of(engine.writes.put("k", "v", 1.0)) for engine in engines}) == len(engines)
+
+
+def test_a_burst_of_writes_in_a_large_cluster_takes_few_ticks():
+    engine = start_among(100, 50)
+    clocks = [engine.writes.put("k", "v", 1.0).clock for _ in range(3)]
+    assert clocks[2] - clocks[0] == 4 * LANES
+
+
+def test_concurrent_bulk_loads_share_no_version():
+    entries = [PutEntry(f"k{number}", "v") for number in range(1_000)]
+    one, other = (set(map(version_of, start_among(2, number).writes.put_many(entries, 1.0))) for number in range(2))
+    assert one.isdisjoint(other)
 
 
 def test_a_lane_costs_a_write_few_ticks_and_a_logical_clock_none():

@@ -112,7 +112,7 @@ async def test_all_of_thousands_of_lost_writes_are_listed_at_their_node_after_it
             await branch.kv.put_many({"users/gone": "x", "users/same": "x", **dict.fromkeys(keys, "branch")})
             await branch.kv.delete("users/gone")
         await asyncio.sleep(0.01)  # a burst of writes can push their clock ahead of the time
-        await office.kv.put_many({"users/gone": "back", "users/same": "x", **dict.fromkeys(keys, "office")})
+        await office.kv.put_many({"users/gone": "back", "users/same": "x", **dict.fromkeys(keys[1:], "office")})
         await office.kv.delete(keys[0])
         async with Node(stored) as branch:
             await heal(branch, office)
@@ -222,6 +222,17 @@ async def test_a_member_that_cannot_be_read_is_named():
         assert (await staying.kv.history("users/7", all_nodes=True)).is_complete
         (source,) = (await staying.kv.history("users/7", node_id="n1")).sources
         assert (source.node_id, source.problem) == ("n1", "has left")
+
+
+async def test_a_history_is_incomplete_while_a_stopped_member_has_its_journal(tmp_path):
+    async with Node(config(**KEPT)) as staying:
+        async with Node(config("b", staying, data_dir=str(tmp_path), **KEPT)) as stopping:
+            await staying.kv.put("users/7", "one")
+            await agree(staying, stopping)
+        await until(lambda: staying.engine.membership.stopped)
+        history = await staying.kv.history("users/7", all_nodes=True)
+        assert not history.is_complete
+        assert {source.node_id: source.problem for source in history.sources}["b"] == "is stopped"
 
 
 async def test_a_history_obeys_the_access_file_and_names_the_token(tmp_path):
