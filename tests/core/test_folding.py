@@ -161,6 +161,13 @@ def test_no_fold_is_committed_while_a_partitioned_member_may_reset_the_counter(m
     assert read_values(world) == {0}
 
 
+@pytest.mark.parametrize("ending", ["leave", "crash"])
+def test_no_fold_is_committed_while_a_stopped_member_may_reset_the_counter(ending, monkeypatch):
+    monkeypatch.setattr(past_members, "RETIREMENT_INTERVAL", 5.0)
+    outage = f"31s {ending} n3 disk", "33s cut n1 n2 | n3", "44s restart n3", "56s n3 reset jobs", "59s heal"
+    assert read_values(simulate(*WORKERS, *outage, until=80.0, reap=30)) == {0}
+
+
 def test_a_counter_that_a_partitioned_member_deletes_during_a_fold_is_deleted(monkeypatch):
     monkeypatch.setattr(past_members, "RETIREMENT_INTERVAL", 5.0)
     world = simulate(*WORKERS, "30s cut n1 n2 | n3", "40s n3 counter-delete jobs", "55s heal", until=75.0, reap=30)

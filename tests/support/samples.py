@@ -120,7 +120,8 @@ few_members = st.builds(
     earlier_generations=st.sampled_from([(), (1, 11)]),
     unknown_fields=st.sampled_from([b"", b"\xa0\x06\x01"]),
     **dict.fromkeys(
-        ("is_non_voter", "has_wan_profile", "has_hybrid_clock", "abstains", "is_final", "will_restart"), st.booleans()
+        ("is_non_voter", "has_wan_profile", "has_hybrid_clock", "abstains", "is_final", "will_restart", "is_returning"),
+        st.booleans(),
     ),
 )
 

@@ -20,6 +20,7 @@ _FLAGS = {
     "abstains": "abstains",
     "retired": "is_final",
     "again": "will_restart",
+    "back": "is_returning",
 }
 """The field that each mark sets."""
 

@@ -7,6 +7,9 @@ from gossip_grpc.core.model.records import Origin
 MAX_PROPOSALS = 4
 """Proposals that a node keeps. There are several only if nodes have proposed different sets at the same time."""
 
+MIN_VOTERS = 3
+"""The fewest voters that tolerate a failure."""
+
 
 class VoterSet(NamedTuple):
     """One version of the voters.
@@ -23,6 +26,11 @@ class VoterSet(NamedTuple):
     def rank(self) -> tuple[int, int, tuple[Origin, ...]]:
         """A total order of the sets, the newest last."""
         return self.ballot, len(self.origins), self.origins
+
+    def list_seniors(self) -> set[str]:
+        """The oldest voters, which count even while they are stopped. A set that tolerates no failure has none."""
+        oldest = sorted(self.origins, key=lambda origin: origin.generation)[:MIN_VOTERS]
+        return {origin.node_id for origin in oldest} if len(oldest) == MIN_VOTERS else set()
 
 
 Voters = tuple[VoterSet, ...]

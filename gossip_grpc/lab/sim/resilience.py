@@ -1,7 +1,8 @@
 """Checks that a healthy cluster ends in sync, and has a majority or names the members to forget.
 
 The check runs at each *calm*: a time at which no fault is active, and the last action is so long ago that every
-stopped member has been reaped. It compares with the previous calm, and counts only nodes that may vote:
+stopped member has been reaped. It compares with the previous calm, and counts only nodes that may vote.
+A stop with a disk counts as a crash, because the node may return:
 
 | if, since the previous calm                                            | then every node                       |
 | ---------------------------------------------------------------------- | ------------------------------------- |
@@ -15,6 +16,7 @@ from itertools import pairwise
 
 from gossip_grpc.core.engine import Engine
 from gossip_grpc.lab.sim.checkers.members import MEMBERSHIP_GRACE
+from gossip_grpc.lab.sim.history import ProcessRun
 from gossip_grpc.lab.sim.scenario import ClusterSpec, StartMode
 from gossip_grpc.lab.sim.world import World
 
@@ -73,4 +75,8 @@ class ResilienceCheck:
     def _count_crashes(self) -> int:
         names = {host.name for host in self._world.hosts.values() if host.is_voter and host.cluster == self._cluster}
         lives = (life for life in self._world.history.lives if life.node in names)
-        return sum(life.ended.startswith("crash") or life.may_have_left_unnoticed for life in lives)
+        return sum(not self._has_ended_membership(life) for life in lives if life.ended)
+
+    def _has_ended_membership(self, life: ProcessRun) -> bool:
+        is_final = life.ended == "leave" and self._world.hosts[life.node].backup is None
+        return is_final and not life.may_have_left_unnoticed

@@ -26,6 +26,7 @@ _MARKED_FIELDS = (
     "list_checksum",
     "is_final",
     "will_restart",
+    "is_returning",
 )
 """The scalar fields that version_marks.py repeats."""
 

@@ -5,6 +5,7 @@ from contextlib import AsyncExitStack
 import pytest
 
 from gossip_grpc import Node
+from tests.node.web.consul.calls import get
 from tests.support.nodes import config, settle, until
 
 
@@ -35,12 +36,13 @@ async def test_status_names_stopped_voters_and_what_fails_meanwhile(voters):
     await stop(c, a)
     status = await a.status()
     assert (status.members, status.members_alive, status.members_stopped, status.down_voters) == (3, 1, 2, ("b", "c"))
-    [problem] = status.problems
-    assert problem.startswith("2 of 3 voters are down: b, c. Conditional writes, locks")
-    assert "disk" not in problem
+    assert status.problems[0].startswith("2 of 3 voters are down: b, c. Conditional writes, locks")
+    assert "disk" not in " ".join(status.problems)
     assert status.only_at_node.count == 0  # their disks still have the copies
     assert [(one.status, one.is_stopped) for one in await a.members()][1:] == [("left", True)] * 2
+    assert (status.sync.status, status.sync.has_majority) == ("isolated", False)
     await a.kv.put("meanwhile", "v")
+    assert (await get(a, "catalog/services")).status == 200
 
 
 async def test_a_worker_without_a_disk_leaves_nothing_behind(voters):
@@ -60,7 +62,7 @@ async def test_stopped_members_are_reported_without_voters_too(tmp_path):
         await settle(a, *others)
         for node in others:
             await stop(node, a)
-        assert (await a.status()).problems[0].startswith("2 members are stopped: b, c.")
+        assert "2 members are stopped: b, c." in " ".join((await a.status()).problems)
         await a.forget("b")
         await until(lambda: a.engine.membership.away_members() == {"c"})
 

@@ -237,7 +237,8 @@ class SiteChecks:
         if len(claims) > 1 and self._faults and self._faults[0].time >= SETTLE_SECONDS:
             yield "majority", f"the sides {claims} each have a majority"
         absent = [host for name, host in hosts.items() if name not in engines]
-        if len(self._sides) != 1 or any(not host.left or host.life.has_left_before_joining for host in absent):
+        may_return = (host.life.ended != "leave" or host.life.has_left_before_joining for host in absent)
+        if len(self._sides) != 1 or any(may_return):
             return
         voting = sorted(name for name in engines if hosts[name].is_voter)
         for name, engine in engines.items():

@@ -1,5 +1,6 @@
 """Planted faults in the rules for stopped members. ../faults.py explains planting."""
 
+from gossip_grpc.core.liveness.quorum import Quorum
 from gossip_grpc.core.members.membership import Membership
 from gossip_grpc.lab.planting import Patch
 
@@ -9,4 +10,9 @@ def stopped_members_cannot_write() -> list[Patch]:
     return [(Membership, "away_members", Membership.unreached_members)]
 
 
-PLANTS = (stopped_members_cannot_write,)
+def returning_members_count_at_once() -> list[Patch]:
+    """A restarted member counts on its side of a partition, while the other side leaves it out."""
+    return [(Quorum, "may_be_excused", lambda self: False)]
+
+
+PLANTS = stopped_members_cannot_write, returning_members_count_at_once

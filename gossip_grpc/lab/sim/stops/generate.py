@@ -13,7 +13,7 @@ def generate_stops(seed: int) -> str:
     """Return the schedule of a seed."""
     rng = random.Random(f"stops {seed}")
     near = [f"n{number}" for number in range(1, rng.randint(1, 3) + 1)]
-    far = [f"n{len(near) + number}" for number in range(1, rng.randint(1, 2) + 1)]
+    far = [f"n{len(near) + number}" for number in range(1, rng.choice([1, 2, 2, 5]) + 1)]
     lines, cut, heal = [f"cluster {len(near + far)} busy=on"], f"cut {' '.join(near)} | {' '.join(far)}", "heal"
     if rng.random() < 0.5:
         lines[0] += " profile=wan start=cold"
@@ -26,8 +26,9 @@ def generate_stops(seed: int) -> str:
     add(20, f"{rng.choice(near)} put session ann ttl={SESSION_TTL}s")
     add(20, f"{rng.choice(near)} put offer first")
     add(rng.choice([31, 31, 31, 24]), cut)  # usually after the other side has learned of the stops
+    endings = rng.choice([["leave"], ["leave", "leave", "crash"]])
     for node in far:
-        add(25, f"{rng.choice(['leave', 'leave', 'crash'])} {node} disk")
+        add(25, f"{rng.choice(endings)} {node} disk")
         add(33, f"restart {node}")
     writer, other = rng.sample([rng.choice(far), rng.choice(near)], 2) if rng.random() < 0.3 else (far[0], near[0])
     add(50, f"{writer} touch session {TOUCH_TTL}s")
