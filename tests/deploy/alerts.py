@@ -1,6 +1,6 @@
 """Tests the alert rules: five secured nodes suffer a "week" of faults under writes, while a real Prometheus watches.
 
-    .venv/bin/python -m tests.deploy.alerts [monday ... sunday]
+    .venv/bin/python -m tests.deploy.alerts [monday ... sunday] [holiday]
 
 It prints when each alert fires and clears, and the output of the CLI meanwhile. It fails on a false alert or a lost
 write. The rules are unmodified, so it takes over half an hour. Needs root, prometheus and nftables.
@@ -16,9 +16,10 @@ import sys
 import tempfile
 import time
 import urllib.request
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from contextlib import closing, contextmanager, suppress
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from pathlib import Path
 from typing import Any
 
@@ -32,11 +33,12 @@ from tests.support.ports import free_ports
 RULES = Path(__file__).parents[2] / "deploy" / "prometheus" / "alerts.yaml"
 NAMES = ("n1", "n2", "n3", "n4", "n5")
 HTTP_PORT = 7948
+EMPTY_FILES = {"access": "# nothing", "services": "service = []"}
 
 SCRAPE = 15
 """Seconds between two scrapes."""
 
-WEEK_SECONDS = 3_600
+WEEK_SECONDS = 4_800
 """Timeout for the whole run."""
 
 AHEAD = """
@@ -122,9 +124,10 @@ class Week:
         """Start a node, or start it again with other settings."""
         if name in self.nodes.processes:
             await self.nodes.stop(name)
-        files = {f"{kind}_file": self.path / f"{name}.{kind}" for kind in ("access", "services")}
-        for file in files.values():
-            file.touch()
+        files = {f"{kind}_file": self.path / f"{name}.{kind}" for kind in EMPTY_FILES}
+        for kind, text in EMPTY_FILES.items():
+            if not (file := files[f"{kind}_file"]).exists():
+                file.write_text(text)
         http = f"{self.nodes.hosts[name].address}:{HTTP_PORT}"
         given = {"http_listen": http, "data_dir": self.path / name / "state", **files, **settings}
         env = {f"GOSSIP_{setting.upper()}": str(value) for setting, value in given.items()}
@@ -212,8 +215,8 @@ async def tuesday(week: Week) -> None:
     await asyncio.gather(knock(), week.see("GossipFileRefused", "GossipClientsRefused"), later)
     for command in ("members explain n5", "status", "service list"):
         await week.show("n1", command)
-    for file in ("n1.access", "n1.services"):
-        (week.path / file).write_text("# nothing")
+    for kind, text in EMPTY_FILES.items():
+        (week.path / f"n1.{kind}").write_text(text)
     await week.start("n5")
 
 
@@ -300,7 +303,23 @@ async def sunday(week: Week) -> None:
         await week.start(name)
 
 
-DAYS: tuple[Callable[[Week], Awaitable[None]], ...] = (monday, tuesday, wednesday, thursday, friday, saturday, sunday)
+async def holiday(week: Week) -> None:
+    """n1, n2 and n3 become voters. Then n2 and n3 are stopped, and n3 returns."""
+    start_voter = partial(week.start, initial_voters="n1,n2,n3")
+    for name in NAMES[:3]:
+        await start_voter(name)
+    async with week.nodes.client("n1").lock("voters", wait=60):
+        say("the voters decide")
+    await week.nodes.stop("n2")
+    await week.nodes.stop("n3")
+    await week.see("GossipVotersDown", also=["GossipNodeDown", "GossipNodesDown"])
+    await week.show("n1", "status")
+    await start_voter("n3")
+    await week.see("GossipVoterDown")
+    await start_voter("n2")
+
+
+DAYS = monday, tuesday, wednesday, thursday, friday, saturday, sunday, holiday
 
 
 async def live(week: Week) -> None:
