@@ -893,8 +893,7 @@ func (x *KeyValueServiceDeleteRequest) GetDurability() Durability {
 // Response of Delete.
 type KeyValueServiceDeleteResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of this delete, or of the earlier delete if the key was deleted already. Has no dots if the node
-	// knows nothing of the key.
+	// Session token of this delete.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`
@@ -1640,7 +1639,7 @@ func (x *KeyValueServiceDeleteManyRequest) GetDurability() Durability {
 // Response of DeleteMany.
 type KeyValueServiceDeleteManyResponse struct {
 	state protoimpl.MessageState `protogen:"open.v1"`
-	// Session token of all these deletes, and of the earlier deletes of keys that were deleted already.
+	// Session token of all these deletes.
 	Session *Session `protobuf:"bytes,1,opt,name=session,proto3" json:"session,omitempty"`
 	// The durability of the write, which is at least the requested one.
 	Durability Durability `protobuf:"varint,2,opt,name=durability,proto3,enum=gossip.v1.Durability" json:"durability,omitempty"`

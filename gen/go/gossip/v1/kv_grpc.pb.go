@@ -56,8 +56,8 @@ type KeyValueServiceClient interface {
 	// Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
 	// change too, use Apply, or counters and sets, which merge.
 	Put(ctx context.Context, in *KeyValueServicePutRequest, opts ...grpc.CallOption) (*KeyValueServicePutResponse, error)
-	// Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
-	// Delete is unconditional.
+	// Deletes one key on all nodes. Like Put, Delete is unconditional. Deleting a key that the node does not have is no
+	// error, and removes an earlier value that has not reached the node yet.
 	Delete(ctx context.Context, in *KeyValueServiceDeleteRequest, opts ...grpc.CallOption) (*KeyValueServiceDeleteResponse, error)
 	// Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
 	// loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
@@ -250,8 +250,8 @@ type KeyValueServiceServer interface {
 	// Put is unconditional, so it replaces a write that the caller has not seen. To change a value that other clients
 	// change too, use Apply, or counters and sets, which merge.
 	Put(context.Context, *KeyValueServicePutRequest) (*KeyValueServicePutResponse, error)
-	// Deletes one key on all nodes. Deleting a key that the node does not have succeeds and changes nothing. Like Put,
-	// Delete is unconditional.
+	// Deletes one key on all nodes. Like Put, Delete is unconditional. Deleting a key that the node does not have is no
+	// error, and removes an earlier value that has not reached the node yet.
 	Delete(context.Context, *KeyValueServiceDeleteRequest) (*KeyValueServiceDeleteResponse, error)
 	// Extends a key's TTL without changing its value, as for a sliding login session. Unlike a Put of the same value, it
 	// loses to every concurrent Put, Delete and Apply at any node, so it never brings a deleted key back. It needs no
