@@ -305,16 +305,16 @@ class ServiceWatches:
             LimitError: there are too many watchers, or the list has no room.
             NotReadyError: the node is stopping.
         """
-        node, salt = self._node, random.getrandbits(32)
-        while not (self._registry.is_closed or node.engine.leaving):
+        salt = random.getrandbits(32)
+        while not self._is_stopping():
             with self._join_list(request, caller, readable) as shared:
-                sent = None
+                sent: _ListVersion | None = None
                 try:
-                    while not (shared.is_closed or self._registry.is_closed or node.engine.leaving):
+                    while not (shared.is_closed or self._is_stopping()):
                         seen, version = shared.wakeups.count, shared.read_version()
                         if shared.is_abandoned:
                             break
-                        delta = sent and self._find_delta(shared, sent, version, request.zone)
+                        delta = None if sent is None else self._find_delta(shared, sent, version, request.zone)
                         size = delta.size if delta and request.allow_deltas else version.size
                         if not try_reserve_room(min(size, instances.MAX_RESPONSE_BYTES)):
                             del version, delta  # nobody is charged for them
@@ -335,6 +335,9 @@ class ServiceWatches:
             if not shared.is_abandoned:
                 break
         raise NotReadyError("the node is stopping; watch another one", reason=Reason.STOPPING)
+
+    def _is_stopping(self) -> bool:
+        return self._registry.is_closed or self._node.engine.leaving
 
     @contextlib.contextmanager
     def _join_list(
