@@ -20,6 +20,7 @@ from gossip_grpc.lab.sim.conditions.generate import generate_conditions
 from gossip_grpc.lab.sim.copies.generate import generate_copies
 from gossip_grpc.lab.sim.generate import generate
 from gossip_grpc.lab.sim.monitor import WorldMonitor
+from gossip_grpc.lab.sim.replacements.generate import generate_replacements
 from gossip_grpc.lab.sim.reuse.generate import generate_reuse
 from gossip_grpc.lab.sim.scenario import Schedule
 from gossip_grpc.lab.sim.schedule import format_action, parse
@@ -32,6 +33,7 @@ WORKLOADS: dict[str, Callable[[int], str]] = {
     "copies": generate_copies,
     "reuse": generate_reuse,
     "stops": generate_stops,
+    "replacements": generate_replacements,
     "catalog": generate_catalog,
     "conditions": generate_conditions,
 }

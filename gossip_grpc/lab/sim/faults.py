@@ -55,6 +55,7 @@ from gossip_grpc.lab.sim.conditions import faults as condition_faults
 from gossip_grpc.lab.sim.copies import faults as copy_faults
 from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.purges import faults as purge_faults
+from gossip_grpc.lab.sim.replacements import faults as replacement_faults
 from gossip_grpc.lab.sim.reuse import faults as reuse_faults
 from gossip_grpc.lab.sim.stops import faults as stop_faults
 from gossip_grpc.node.discovery import listing as listing_module
@@ -896,6 +897,7 @@ FAULTS: dict[str, Callable[[], list[Patch]]] = {
         *purge_faults.PLANTS,
         *reuse_faults.PLANTS,
         *stop_faults.PLANTS,
+        *replacement_faults.PLANTS,
         *catalog_faults.PLANTS,
         *copy_faults.PLANTS,
         *condition_faults.PLANTS,
@@ -908,6 +910,7 @@ WORKLOAD_OF = {
     for workload, plants in (
         ("reuse", reuse_faults.PLANTS),
         ("stops", stop_faults.PLANTS),
+        ("replacements", replacement_faults.PLANTS),
         ("catalog", catalog_faults.PLANTS),
         ("copies", copy_faults.PLANTS),
         ("conditions", condition_faults.PLANTS),

@@ -18,7 +18,8 @@
 | `listings`  | no healthy instance goes missing, and none returns after its end; see checkers/listings.py    |
 | `heals`     | checksum repair only happens for known causes; see heals.py                                   |
 
-ordering.py checks batches and events, and sites/checks.py has further checks for clusters with sites.
+ordering.py checks batches and events. sites/checks.py has further checks for clusters with sites, and
+replacements/checks.py for those with little memory.
 """
 
 from collections import defaultdict
@@ -43,6 +44,7 @@ from gossip_grpc.lab.sim.host import SimulatedHost
 from gossip_grpc.lab.sim.later_wins import LaterWinsCheck
 from gossip_grpc.lab.sim.majority import MajorityCheck
 from gossip_grpc.lab.sim.ordering import OrderingCheck
+from gossip_grpc.lab.sim.replacements.checks import RoomCheck
 from gossip_grpc.lab.sim.resilience import ResilienceCheck
 from gossip_grpc.lab.sim.scenario import Profile
 from gossip_grpc.lab.sim.sites.checks import CheckCounts, SiteChecks
@@ -100,6 +102,8 @@ class WorldMonitor:
         self._ready: dict[str, Engine] = {}
         MajorityCheck(world)
         OrderingCheck(world)
+        if any(spec.room for spec in world.schedule.clusters):
+            RoomCheck(world)
         if world.services is not None:
             ListingCheck(world, world.services)
         self.site_checks = SiteChecks(world, world.sites).counts if world.sites else CheckCounts()

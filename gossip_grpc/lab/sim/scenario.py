@@ -111,6 +111,7 @@ class ClusterSpec:
         timeout: seconds that a peer may take to respond.
         syncs: `max_inbound_syncs`, the number of syncs that a node serves concurrently.
         chunk: approximate bytes per chunk of a delta.
+        room: `max_data_bytes`; 0 for the default.
         zones: the number of zones, to which nodes are assigned round-robin.
         start: `formed` if all nodes know each other from the start; `cold` if they join through the first three nodes.
         preload: the number of registers `preload/1` ... that every node of a formed cluster starts with.
@@ -153,6 +154,7 @@ class ClusterSpec:
     declared: bool = False
     evict: float = 0.0
     busy: bool = False
+    room: int = 0
 
 
 def default_spec(nodes: int, name: str, profile: Profile) -> ClusterSpec:

@@ -90,6 +90,7 @@ _CLUSTER_OPTIONS = {
     "retire": _OptionCodec(spelling.number_reader(1, 1_000), str),
     "syncs": _OptionCodec(spelling.number_reader(1, 10_000), str),
     "chunk": _OptionCodec(spelling.read_size, spelling.write_size),
+    "room": _OptionCodec(spelling.read_size, spelling.write_size),
     "zones": _OptionCodec(spelling.number_reader(1, 1000), str),
     "clock": _OptionCodec(spelling.choice_reader(ClockKind), str),
     "start": _OptionCodec(spelling.choice_reader(StartMode), str),
