@@ -253,6 +253,8 @@ class _Parser:
         self._start, self._token = at, token
         if token is None and self._text.startswith("/*", at):
             raise self._error("a comment has no closing */")
+        if token is None and self._text.startswith("<<", at):
+            raise self._error("the mark of a heredoc, such as <<EOF, must end its line, without spaces")
         if token is None and at < len(self._text):
             raise self._error(f"unexpected character{describe_character(self._text, at)}; put text in double quotes")
 

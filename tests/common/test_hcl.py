@@ -71,6 +71,7 @@ def test_a_text_has_the_value_that_consul_reads(text: str, expected: object) -> 
         ("a.hcl", "a: 1", "line 1.*unexpected character"),
         ("a.hcl", "a = 1\n/* secret", "line 2.*no closing \\*/"),
         ("a.hcl", "a = <<EOF\nsecret", "line 1.*no closing mark"),
+        ("a.hcl", "a = <<EOF \nEOF", "line 1.*without spaces"),
         ("a.hcl", "a = 089", "line 1.*octal"),
         ("a.hcl", "a = " + "[" * 100_000, "line 1.*32 levels"),
         ("a.hcl", "a " * 100_000, "line 1.*32 levels"),

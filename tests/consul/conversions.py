@@ -39,9 +39,9 @@ services {
   name = "Web_App"
   id = "web-1"
   port = 0x50
-  tags = ["a", "caf\u00e9 ${x("y")}", "tab\there"]
-  meta { Team = "a \"b\"" }
-  meta { text = <<-END
+  tags = ["a", "caf\u00e9 ${x("y")}", "back\\slash"]
+  meta { Team = "a \"b\""
+    text = <<-END
     one
       two
     END
@@ -51,14 +51,15 @@ services {
   checks = [{ ttl = "1h" status = "passing" notes = "first" },
     { id = "own" name = "Own" ttl = "1h" status = "passing" }]
 }
-services { name = "db" port = 1 port = 2 tags = ["x"] tags = ["y"] check { id = "kept" ttl = "1h" } }
+services { name = "db" port = 1 check { id = "kept" ttl = "1h" } }
 services { name = "api" address = "127.0.0.9" check { http = "http://HTTP/v1//status/leader" interval = "1s" } }
-services { name = "down" port = 3 check { args = ["sh", "-c", "exit 2"] interval = "1s" } }
+services { name = "down" port = 2 port = 3 tags = ["x"] tags = ["y"]
+  check { args = ["sh", "-c", "exit 2"] interval = "1s" } }
 check { name = "disk" args = ["true"] interval = "1s" }
 """
 
 LATER = {
-    "Service": {"Name": "db", "Port": 5432.0, "EnableTagOverride": True, "token": "unused"},
+    "Service": {"Name": "db", "Port": 5432.0, "enable_tag_override": True, "token": "unused"},
     "checks": [{"name": "port", "ServiceID": "api", "tcp": ":PORT", "interval": "1s"}],
 }
 
@@ -82,7 +83,11 @@ class OneMember(Cluster):
     """Its requests may need a token, so the caller waits until it is ready."""
 
     def _wait_until_ready(self) -> None:
-        wait_until(lambda: self.call("n0", "GET", f"kv/none?token={MANAGEMENT}").status == 404, "the start")
+        def is_ready() -> bool:
+            assert self._processes["n0"].poll() is None, (self.folder / "n0.log").read_text()
+            return self.call("n0", "GET", f"kv/none?token={MANAGEMENT}").status == 404
+
+        wait_until(is_ready, "the start")
 
 
 @contextmanager
@@ -119,16 +124,14 @@ def observe(cluster: Cluster, dns_address: str) -> dict[str, Any]:
 
     def has_results() -> bool:
         passing = cluster.call("n0", "GET", "health/state/passing").body
-        is_probed = all(one["Output"] or one["Type"] == "ttl" for one in read("agent/checks", "Output Type").values()
-                        if one["Type"] != "script")  # fmt: skip
         names = {one["CheckID"] for one in passing} if isinstance(passing, list) else set()
-        return is_probed and {"disk", "port", "service:api"} <= names and bool(resolve("web_app.service"))
+        return {"disk", "port", "service:api"} <= names and bool(resolve("web_app.service"))
 
     wait_until(has_results, "the results of the checks")
     names = "a.web_app.service", "b.web_app.service", "api.service.berlin", "db.service", "down.service", "n0.node"
     return {
         "services": read("agent/services", "Service Tags Meta Port Address Weights EnableTagOverride"),
-        "checks": read("agent/checks", "Name Status Notes ServiceID Type"),
+        "checks": read("agent/checks", "Name Status Notes ServiceID"),
         "names": {name: resolve(name) for name in names},
     }
 

@@ -4,7 +4,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from functools import partial
 
-from gossip_grpc.common.consul_files import Texts
+from gossip_grpc.common.consul_files import SUFFIXES, Texts
 from gossip_grpc.errors import ConfigError, NotReadyError, ProtocolError
 from gossip_grpc.node.discovery import definitions
 from gossip_grpc.node.discovery.registry import Registry
@@ -78,6 +78,8 @@ class ServicesFile:
             is_settled = is_complete or self._applied is None or self._content == before
             if present == self._applied or not is_settled:
                 return
+            if not is_complete and self._applied is not None:
+                _reject_emptied_files(self._applied[0], self._content)
             found, ignored = await self._parse(present)
             if self._registry.is_closed:
                 return
@@ -114,3 +116,11 @@ class ServicesFile:
         finally:
             if reading.done():
                 self._reading = None
+
+
+def _reject_emptied_files(applied: Texts, present: Texts) -> None:
+    """Consul skips an empty file, but only when it is told to reload. A poll may see the result of a failed write."""
+    had_text = {path for path, text in applied if text.strip() and path.endswith(SUFFIXES)}
+    for path, text in present:
+        if path in had_text and not text.strip():
+            raise ConfigError(f"services_file: {path}: has become empty, as if writing it had failed; delete it if not")

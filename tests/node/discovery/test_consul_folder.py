@@ -152,6 +152,16 @@ async def test_a_reload_applies_all_files_or_none(tmp_path: Path) -> None:
         assert (await get(node, "agent/checks")).document["service:a"]["Status"] == "passing"
 
 
+async def test_an_emptied_file_deregisters_its_service_only_on_request(tmp_path: Path) -> None:
+    async with Node(config(services_file=write(tmp_path, a_hcl='service { name = "a" }'))) as node:
+        await until(lambda: len(node.registry))
+        write(tmp_path, a_hcl="")
+        await until(lambda: node.background.rejected_files or not len(node.registry))
+        assert "a.hcl: has become empty" in node.background.rejected_files[str(tmp_path)]
+        await put(node, "agent/reload")
+        assert (await get(node, "agent/services")).document == {}
+
+
 async def test_a_reload_needs_the_right_to_register_every_service(tmp_path: Path) -> None:
     tokens = {name: new_token() for name in ("web", "*")}
     entries = (format_entry(name, token, Role.WRITE, {"service": [name]}) for name, token in tokens.items())
