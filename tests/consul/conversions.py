@@ -40,15 +40,14 @@ services {
   id = "web-1"
   port = 0x50
   tags = ["a", "caf\u00e9 ${x("y")}", "back\\slash"]
-  meta { Team = "a \"b\""
-    text = <<-END
+  meta { Team = "a \"b\"" }
+  weights { passing = 3 }
+  check { args = ["sh", "-c", "exit 1"] interval = "1s" }
+  checks = [{ ttl = "1h" status = "passing" notes = <<-END
     one
       two
     END
-  }
-  weights { passing = 3 }
-  check { args = ["sh", "-c", "exit 1"] interval = "1s" }
-  checks = [{ ttl = "1h" status = "passing" notes = "first" },
+    },
     { id = "own" name = "Own" ttl = "1h" status = "passing" }]
 }
 services { name = "db" port = 1 check { id = "kept" ttl = "1h" } }

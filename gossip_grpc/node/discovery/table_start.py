@@ -84,7 +84,7 @@ class TableStart:
         if last is not None and self._is_trusted(last, stored, now):
             return Result(last.status, last.output)
         if last is None and stored.is_from_file:
-            return Result(NO_RESULT)
+            return Result(stored.check.initial_status)  # as at each start of Consul's agent
         return Result(CRITICAL, "no heartbeat since its node restarted")
 
     def _is_trusted(self, last: StoredHeartbeat, stored: StoredCheck, now: float) -> bool:

@@ -10,6 +10,7 @@ from gossip_grpc import Node
 from gossip_grpc.common import consul_files
 from gossip_grpc.errors import ConfigError
 from gossip_grpc.node.discovery import definitions
+from gossip_grpc.node.discovery.folding import PASSING
 from gossip_grpc.process.security.access import Role, format_entry, new_token
 from tests.node.web.consul.calls import get, put, send, wait_for_health
 from tests.support.nodes import config, until
@@ -150,6 +151,14 @@ async def test_a_reload_applies_all_files_or_none(tmp_path: Path) -> None:
         write(tmp_path, d_json='{"service": {"name": "d"}}')
         await until(lambda: set(node.registry.state.table.rows) == {"a", "c", "d"})
         assert (await get(node, "agent/checks")).document["service:a"]["Status"] == "passing"
+
+
+async def test_a_ttl_check_starts_with_its_status_until_it_expires(tmp_path: Path) -> None:
+    text = 'service { name = "web" check { ttl = "3s" status = "passing" } }'
+    async with Node(config(services_file=write(tmp_path, web_hcl=text))) as node:
+        await until(lambda: len(node.registry))
+        assert node.registry.state.table.rows["web"].describe_checks()[0].status == PASSING
+        await wait_for_health(node, {"web": "critical"})
 
 
 async def test_an_emptied_file_deregisters_its_service_only_on_request(tmp_path: Path) -> None:
