@@ -51,10 +51,14 @@ class _Client(HTTPConnection):
     def list_healthy(self, size: int) -> bytes:
         return self.send_request("GET", f"health/service/s{size}?passing")
 
+    def change_and_list(self) -> None:
+        self.register(500, 0)
+        self.list_healthy(500)
+
 
 class _Row(NamedTuple):
     work: Callable[[_Client], object]
-    count: int
+    requests: int
     goal: float
     connections: int = CONNECTIONS
 
@@ -65,7 +69,7 @@ _ROWS = {
     "write a key": _Row(lambda one: one.send_request("PUT", "kv/app/other", f"{VALUE}{next(_numbers)}"), 400, 3),
     "list 10 healthy instances": _Row(lambda one: one.list_healthy(10), 400, 0.5),
     "list 500": _Row(lambda one: one.list_healthy(500), 40, 0.05),
-    "change one, then list 500": _Row(lambda one: (one.register(500, 0), one.list_healthy(500)), 8, 0.3, 1),
+    "change one, then list 500": _Row(_Client.change_and_list, 8, 0.3, 1),
     "renew a session": _Row(lambda one: one.send_request("PUT", f"session/renew/{one.session}"), 400, 1.5),
     "create one, acquire a key, and destroy it": _Row(_Client.hold_key, 80, 2),
 }
@@ -93,7 +97,7 @@ def _measure_row(server: Server, row: _Row, idle: float) -> float:
         client.session = client.create_session()
 
     def repeat(client: _Client) -> None:
-        for _ in range(row.count // row.connections):
+        for _ in range(row.requests // row.connections):
             row.work(client)
 
     time.sleep(SETTLE_SECONDS)
@@ -105,7 +109,7 @@ def _measure_row(server: Server, row: _Row, idle: float) -> float:
     for client in clients:
         client.send_request("PUT", f"session/destroy/{client.session}")
         client.close()
-    return 1e6 * seconds / row.count
+    return 1e6 * seconds / row.requests
 
 
 def _compare(ours: Server, theirs: Server) -> list[Measurement]:
