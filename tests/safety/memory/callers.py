@@ -6,7 +6,7 @@ import re
 import socket
 import struct
 from collections import Counter
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Coroutine, Sequence
 from contextlib import AsyncExitStack, suppress
 from enum import StrEnum, auto
 from typing import Any, NamedTuple
@@ -16,11 +16,15 @@ from google.protobuf import json_format
 from google.rpc import code_pb2, status_pb2
 
 from gossip_grpc.gen.gossip.v1 import pipeline_pb2
+from gossip_grpc.node.server.methods import MAX_DATA_REQUEST_BYTES
 from tests.safety.memory.rows import HttpRequest, Row, find_max_bytes
 from tests.safety.transports import path_of
 from tests.support.processes import DEADLINE
+from tests.support.tiny_items import encode_tiny_items
 
-CALLS_PER_CONNECTION = 900
+CALLS_PER_CONNECTION, CALLS_PER_WAVE, WAVE_PAUSE = 900, 200, 0.2
+
+REFUSALS = {"RESOURCE_EXHAUSTED", "429"}
 
 PATIENCE = 0.5
 """Seconds after which a call that waits is ended."""
@@ -41,7 +45,10 @@ class Load(NamedTuple):
     Attributes:
         clients: the number of differently named clients among which the calls are divided.
         patience: seconds after which a call that waits is ended.
-        must_overflow: whether the calls wait, and are too many for the node. They are ended only after a refusal.
+        must_overflow: whether the calls wait, and are too many for the node. They start in waves, until half a wave has
+            been refused. More would only test the refusal, which the rows of short calls do.
+        max_bytes: the largest request that the engine reads, because a larger one would reach no handler.
+        tiny_items: the fields that lead to a list, with whose empty items the largest request is filled.
     """
 
     row: Row
@@ -51,6 +58,8 @@ class Load(NamedTuple):
     clients: int = 1
     patience: float = PATIENCE
     must_overflow: bool = False
+    max_bytes: int = MAX_DATA_REQUEST_BYTES
+    tiny_items: tuple[Any, ...] = ()
 
     def build_requests(self) -> list[Any]:
         """The largest requests are all the same one, which spares the test's own memory."""
@@ -70,7 +79,11 @@ type Sender = Callable[[Addresses, Load], Awaitable[Counter[str]]]
 def _encode_all(load: Load, encode: Callable[[Any], bytes], pad: Callable[[bytes, int], bytes]) -> list[bytes]:
     requests = load.build_requests()
     if load.is_largest:
-        return [pad(encode(requests[0]), find_max_bytes(load.row.method))] * len(requests)
+        data, size = encode(requests[0]), min(find_max_bytes(load.row.method), load.max_bytes)
+        if load.tiny_items:
+            item_bytes = len(encode_tiny_items(load.tiny_items, 2)) - len(encode_tiny_items(load.tiny_items, 1))
+            data += encode_tiny_items(load.tiny_items, (size - len(data) - 1_000) // item_bytes)
+        return [pad(data, size)] * len(requests)
     return list(map(encode, requests))
 
 
@@ -85,9 +98,24 @@ def _pad_message(data: bytes, size: int) -> bytes:
     return data + b"\xfa\xff\x03" + length + bytes(more)
 
 
-async def _end_calls(load: Load, calls: list[Awaitable[str]], reset: Callable[[], Awaitable[Any]]) -> Counter[str]:
+async def _start_waves(calls: list[Coroutine[Any, Any, str]]) -> list[asyncio.Task[str]]:
+    tasks: list[asyncio.Task[str]] = []
+    while (
+        len(tasks) < len(calls)
+        and sum(task.done() and task.result() in REFUSALS for task in tasks) < CALLS_PER_WAVE // 2
+    ):
+        tasks += map(asyncio.create_task, calls[len(tasks) : len(tasks) + CALLS_PER_WAVE])
+        await asyncio.sleep(WAVE_PAUSE)
+    for call in calls[len(tasks) :]:
+        call.close()
+    return tasks
+
+
+async def _end_calls(
+    load: Load, calls: list[Coroutine[Any, Any, str]], reset: Callable[[], Awaitable[Any]]
+) -> Counter[str]:
     """Return the outcomes of the calls. A write that is meant to end normally gets all the time that it needs."""
-    tasks = list(map(asyncio.ensure_future, calls))
+    tasks = await _start_waves(calls) if load.must_overflow else list(map(asyncio.create_task, calls))
     waits = load.row.label.endswith(" wait") or (load.row.method is not None and load.row.method.server_streaming)
     is_patient = load.ending is Ending.TIMEOUT or (load.ending is Ending.NORMAL and not waits)
     pending = set(tasks)

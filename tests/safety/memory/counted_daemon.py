@@ -27,7 +27,7 @@ time.time_ns = lambda: _time_ns() + int(skipped * 1e9)
 import uvloop  # noqa: E402  after the clocks
 
 from gossip_grpc.cli import main  # noqa: E402
-from gossip_grpc.core.conditions import lock_decider  # noqa: E402
+from gossip_grpc.core.conditions import lock_decider, lock_log  # noqa: E402
 from gossip_grpc.node.bare_node import BareNode  # noqa: E402
 from gossip_grpc.node.daemon import frozen_cycles, process  # noqa: E402
 from gossip_grpc.node.discovery import catalog  # noqa: E402
@@ -52,6 +52,11 @@ def trace_holders(objects: list[Any]) -> list[str]:
     return [f"{type(one).__qualname__} {reprlib.repr(one)}" for one in chain]
 
 
+def describe(container: Any) -> str:
+    """`reprlib` would sort the whole container."""
+    return reprlib.repr(next(iter(container)))[:60]
+
+
 def take_census() -> dict[str, Any]:
     """Count what the daemon's own collections leave. The last log lines and bounded `lru_cache`s go first."""
     logs._recent_events.clear()  # noqa: SLF001
@@ -63,15 +68,12 @@ def take_census() -> dict[str, Any]:
             cache.cache_clear()
     sys._clear_internal_caches()  # noqa: SLF001
     blocks = sys.getallocatedblocks()
-    types = Counter(type(one).__qualname__ for one in gc.get_objects())
-    large = {
-        id(one): (len(one), reprlib.repr(one)[:60])
-        for one in gc.get_objects()
-        if type(one) in (dict, set, list, deque, Counter, OrderedDict, defaultdict)
-        and len(one) >= 100
-        and one is not types
-    }
-    found = [one for one in gc.get_objects() if type(one).__name__ == os.environ.get("SAFETY_TRACE")]
+    objects, traced = gc.get_objects(), os.environ.get("SAFETY_TRACE")
+    types = {kind.__qualname__: count for kind, count in Counter(map(type, objects)).items()}
+    containers = {dict, set, list, deque, Counter, OrderedDict, defaultdict}
+    large = {id(one): (len(one), describe(one)) for one in objects if type(one) in containers and len(one) >= 100}
+    found = [one for one in objects if type(one).__name__ == traced] if traced else []
+    del objects
     holders = trace_holders(found) if len(found) > 50 else []
     del found
     gc.freeze()
@@ -111,4 +113,5 @@ if __name__ == "__main__":
     frozen_cycles.GROWTH_SHARE = frozen_cycles.TIGHT_GROWTH_SHARE = 1e9
     key_log.LOG_LINGER_SECONDS = 0.2  # its timer does not notice the skipped time
     catalog.MAX_RECENT_CHANGES = lock_decider.MAX_PAST_HOLDERS = 8  # rings of names, which the first calls must fill
+    lock_log.MAX_AWAITED_SUCCESSORS = 8
     main()

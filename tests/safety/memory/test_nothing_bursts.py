@@ -10,11 +10,26 @@ import pytest_asyncio
 
 from gossip_grpc import ResourceExhaustedError
 from gossip_grpc.common.platforms.file_limit import raise_file_limit
+from gossip_grpc.node.memory_budget import MIN_LONE_BYTES, divide_memory
+from gossip_grpc.node.server.fairness.clients import REQUEST_COPIES
+from gossip_grpc.node.server.methods import MAX_DATA_REQUEST_BYTES
+from gossip_grpc.node.server.transport.buffers import fit_request_bytes
 from tests.safety.cases import Case
-from tests.safety.memory.callers import Addresses, Ending, Load, list_senders, request_once, send_grpc, send_pipelined
+from tests.safety.memory.callers import (
+    REFUSALS,
+    Addresses,
+    Ending,
+    Load,
+    list_senders,
+    request_once,
+    send_grpc,
+    send_json,
+    send_pipelined,
+)
 from tests.safety.memory.rows import LARGEST_VALUE, LISTED_PREFIX, ROWS, STORED_KEY, STORED_PREFIX, HttpRequest
 from tests.support.engines import ENGINES
 from tests.support.processes import NodeProcess
+from tests.support.tiny_items import list_repeated_paths
 
 pytestmark = [pytest.mark.soak, pytest.mark.asyncio(loop_scope="module")]
 
@@ -24,6 +39,9 @@ GRPC_CALLS, HTTP_CALLS, LARGEST_CALLS, CLIENTS = 12_000, 2_500, 48, 16
 """Each is more than fits into the node. Calls that end by themselves need fewer to fill its queue."""
 
 PATIENCE = 4.0
+
+ADMITTED_BYTES = MIN_LONE_BYTES // REQUEST_COPIES
+"""The largest request that even a full node decodes."""
 
 
 async def fill(node):
@@ -83,16 +101,23 @@ def is_lasting(row):
     return row.label.endswith(" wait") or (row.method is not None and row.method.server_streaming)
 
 
-def list_loads(row, send):
+def list_loads(engine, row, send):
     """The clients of a read never take its response, because that is what it costs the node most."""
     most = (GRPC_CALLS if send in (send_grpc, send_pipelined) else HTTP_CALLS) // (1 if is_lasting(row) else 4)
     is_read = row.label.startswith("GET") or is_lasting(row) or (row.method and not Case(row.label).is_write)
     never_ends = row.label.endswith((".Watch", ".Subscribe", ".Lock wait")) and send is not send_pipelined
+    max_bytes = MAX_DATA_REQUEST_BYTES
+    if engine == "grpcio":
+        max_bytes = fit_request_bytes(max_bytes, divide_memory(LIMIT))
+    if row.method is not None and send is not send_json:
+        for path in list_repeated_paths(row.method.input_type):
+            if path[0].name != "session" or row.label == "KeyValueService.Put":  # which is the same in each request
+                yield Load(row, ["tiny"], is_largest=True, patience=PATIENCE, max_bytes=ADMITTED_BYTES, tiny_items=path)
     for clients in 1, CLIENTS:
         for count, is_largest in (max(int(most * row.share), 1), False), (LARGEST_CALLS, True):
             names = ["busy" if row.needs.endswith("Lock") else f"n{number}" for number in range(count)]
             ending = Ending.RESET if is_read else Ending.NORMAL
-            yield Load(row, names, ending, is_largest, clients, PATIENCE, never_ends and not is_largest)
+            yield Load(row, names, ending, is_largest, clients, PATIENCE, never_ends and not is_largest, max_bytes)
 
 
 @pytest.mark.parametrize(
@@ -105,14 +130,14 @@ async def test_nothing_bursts(find_node, engine, row):
     bystander = asyncio.create_task(ask_as_bystander(node, statuses))
     try:
         for send in list_senders(row, engine):
-            for load in list_loads(row, send):
+            for load in list_loads(engine, row, send):
                 if row.needs.endswith("Lock"):
                     await send_grpc(node.addresses, Load(ROWS[row.needs], ["busy"]))
                 outcomes = await send(node.addresses, load)
                 described = f"{send.__name__}, {len(load.names)} calls of {load.clients} clients: {dict(outcomes)}"
                 print(described, measure_memory(node))  # noqa: T201  for `pytest -s`
                 assert not has_failed(node), (described, node.log[-1], node.other[-5:])
-                assert not load.must_overflow or outcomes.keys() & {"RESOURCE_EXHAUSTED", "429"}, described
+                assert not load.must_overflow or outcomes.keys() & REFUSALS, described
                 assert not [line for line in node.log if line.get("level") in ("error", "critical")], described
     finally:
         bystander.cancel()

@@ -26,6 +26,8 @@ CALLS = int(os.environ.get("SAFETY_CALLS", "2000"))
 NOISE_BLOCKS = 150
 """The allocations by which two censuses of an idle node differ."""
 
+GROUP_ROWS = 8
+
 numbers = itertools.count()
 
 
@@ -73,10 +75,10 @@ async def create_subjects(to, row, count):
 
 async def run_calls(node, engine, row, count):
     ways = list(itertools.product(list_senders(row, engine), Ending))
-    outcomes = Counter()
-    for send, ending in ways:
-        names = await create_subjects(node.addresses, row, max(int(count * row.share) // len(ways), 1))
-        outcomes += await send(node.addresses, Load(row, names, ending))
+    each = max(int(count * row.share) // len(ways), 1)
+    names = await create_subjects(node.addresses, row, each * len(ways))
+    loads = (send(node.addresses, Load(row, names[at :: len(ways)], ending)) for at, (send, ending) in enumerate(ways))
+    outcomes = sum(await asyncio.gather(*loads), Counter())  # together, because most of them mainly wait
     assert not outcomes.keys() & {"UNIMPLEMENTED", "501"}, outcomes
     assert not [line for line in node.log if line.get("level") in ("error", "critical")]
 
@@ -92,6 +94,7 @@ async def delete_everything(node):
 
     for session in await read("session/list"):
         await put(f"session/destroy/{session['ID']}")
+    await put("kv/small?cas=0")  # the deciding member keeps its last group of writes, whose size would vary
     await put("agent/maintenance?enable=false")
     for kind in "service", "check":
         for name in await read(f"agent/{kind}s"):
@@ -120,20 +123,46 @@ async def purge(node):
     pytest.fail(f"records stay: {census['records']}")
 
 
+async def find_leak(node, engine, rows):
+    """Describe what stays after the calls of some rows. Empty if nothing does."""
+
+    async def run_rows(count):
+        for row in rows:
+            await run_calls(node, engine, row, count)
+            await delete_everything(node)
+        return await purge(node)
+
+    before = await run_rows(CALLS // 10)  # imports their code, and fills the free lists
+    after = await run_rows(CALLS)
+    if after["blocks"] > before["blocks"] + NOISE_BLOCKS:  # closed connections may still have been lingering
+        await asyncio.sleep(LINGER_TIMEOUT)
+        after = await purge(node)
+    if (added := after["blocks"] - before["blocks"]) <= NOISE_BLOCKS:
+        return ""
+    types = Counter(after["types"]) - Counter(before["types"])
+    grown = [one for key, one in after["large"].items() if one[0] > before["large"].get(key, [0])[0] + 20]
+    return f"{added} blocks stay: {types.most_common(8)}, in {grown} {after['holders']}"
+
+
+@pytest.fixture(scope="module")
+def screened():
+    """Whether the group of each row has left nothing, by engine and row."""
+    return {}
+
+
 @pytest.mark.parametrize(
     ("engine", "row"),
     [(engine, row) for engine in ENGINES for row in ROWS.values() if list_senders(row, engine)],
     ids=str,
 )
-async def test_nothing_stays(find_node, engine, row):
+async def test_nothing_stays(find_node, screened, request, engine, row):
+    """The next selected rows share their censuses, and the noise of one row. Each runs alone only if they fail."""
     node = await find_node(engine)
-    await run_calls(node, engine, row, CALLS // 10)  # imports its code, and fills the free lists
-    before = await purge(node)
-    await run_calls(node, engine, row, CALLS)
-    after = await purge(node)
-    if after["blocks"] > before["blocks"] + NOISE_BLOCKS:  # closed connections may still have been lingering
-        await asyncio.sleep(LINGER_TIMEOUT)
-        after = await purge(node)
-    added, types = after["blocks"] - before["blocks"], Counter(after["types"]) - Counter(before["types"])
-    grown = [one for key, one in after["large"].items() if one[0] > before["large"].get(key, [0])[0] + 20]
-    assert added <= NOISE_BLOCKS, f"{added} blocks stay: {types.most_common(8)}, in {grown} {after['holders']}"
+    if (engine, row) not in screened:
+        selected = [one.callspec.params for one in request.session.items if one.originalname == "test_nothing_stays"]
+        rows = [one["row"] for one in selected if one["engine"] == engine]
+        group = [(engine, one) for one in rows[rows.index(row) :][:GROUP_ROWS]]
+        screened.update(dict.fromkeys(group, False))
+        if len(group) > 1:
+            screened.update(dict.fromkeys(group, not await find_leak(node, engine, [one for _, one in group])))
+    assert screened[engine, row] or not (leak := await find_leak(node, engine, [row])), leak
