@@ -27,6 +27,8 @@ async def list_members(request: ConsulRequest) -> list[Member]:
 
 
 def query_members(request: ConsulRequest) -> Query:
+    """Consul's WAN pool has the servers, named with their datacenter. Its exporter reports a failure without it."""
+    is_wan = request.read_flag("wan")
     if request.read_parameter("segment") not in ("", "_all"):
         raise unsupported_error("a network segment")
 
@@ -34,7 +36,7 @@ def query_members(request: ConsulRequest) -> Query:
         host, port = addresses.parse(member.peer_address)
         tags = {"role": "node", "dc": request.datacenter}
         return {
-            "Name": member.node_id,
+            "Name": f"{member.node_id}.{request.datacenter}" if is_wan else member.node_id,
             "Addr": host,
             "Port": port,
             "Tags": tags,
@@ -42,7 +44,8 @@ def query_members(request: ConsulRequest) -> Query:
         }
 
     async def read() -> Result:
-        return build_list_result(request, list(map(describe, await list_members(request))))
+        members, voters = await list_members(request), _name_voters(request.node)
+        return build_list_result(request, [describe(one) for one in members if not is_wan or one.node_id in voters])
 
     return Query(read)
 

@@ -145,3 +145,4 @@ async def test_headers_have_consuls_spelling_also_after_a_wait(node: Node) -> No
 async def test_the_voters_are_listed_as_the_servers_of_raft(node: Node) -> None:
     [server] = (await get(node, "operator/raft/configuration")).document["Servers"]
     assert (server["Node"], server["Address"], server["Leader"]) == (node.config.node_id, node.peer_address, True)
+    assert [one["Name"] for one in (await get(node, "agent/members?wan=1")).document] == [f"{server['Node']}.dc1"]
