@@ -72,7 +72,7 @@ def parse(name: str, text: str) -> Block:
 
 def list_blocks(value: object) -> list[Block] | None:
     """Return the objects of a value that is one, a list of some, or absent. None if it is anything else."""
-    found = [] if value is None else value if isinstance(value, list) else [value]
+    found: list[Any] = [] if value is None else value if isinstance(value, list) else [value]
     return found if all(isinstance(one, Block) for one in found) else None
 
 
