@@ -89,7 +89,7 @@ def test_each_setting_without_an_equivalent_is_named(tmp_path: Path) -> None:
         ('addresses { http = "unix:///run/c.sock" }', {"http_listen": "127.0.0.1:8500"}, "a socket"),
         ('retry_join = ["provider=aws secret_access_key=SECRET"]', {"join": None}, "cloud provider"),
         ('node_name = "a b"', {"node_id": None}, "node_name is not converted"),
-        ("ports { http = -1 dns = -1 }", {"http_listen": None, "dns_listen": None, "voter": False}, "no servers"),
+        ("ports { http = 0 dns = -1 }", {"http_listen": None, "dns_listen": None, "voter": False}, "no servers"),
         ('node_name = "a" server = true bootstrap = true', {"initial_voters": ["a"]}, "requires tokens"),
         ('node_meta { Rack = "r1" }', {"tags": {"Rack": "r1"}}, "node_meta"),
         ('service { name = "a" kind = "mesh-gateway" }', {}, "will not start"),

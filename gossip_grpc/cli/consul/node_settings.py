@@ -142,6 +142,11 @@ class Conversion:
         if is_server and voters and name not in voters:
             self.notes.append(f"this agent is a server, but its name {name} is not among --voters")
 
+    def _find_port(self, service: str, default: int) -> int:
+        """Return an agent's port; 0 if it is off."""
+        port = self._agent.take(int, f"ports.{service}")
+        return default if port is None else max(port, 0)
+
     def _find_host(self, service: str) -> str:
         """Return where an agent serves HTTP, HTTPS or DNS. A node has one address, which must not be a wider one."""
         text = self._agent.take(str, f"addresses.{service}", "client_addr") or _LOOPBACK
@@ -158,7 +163,7 @@ class Conversion:
     def _convert_dns(self) -> None:
         take = self._agent.take
         domains = [(take(str, name) or "consul").lower().strip(".") for name in ("domain", "alt_domain")]
-        if (port := take(int, "ports.dns") or 8600) < 0:
+        if not (port := self._find_port("dns", 8600)):
             take(str, "addresses.dns")
             return
         self._set("dns_listen", _join(self._find_host("dns"), port), "ports.dns")
@@ -170,7 +175,7 @@ class Conversion:
     def _convert_http(self) -> bool:
         """Convert the HTTP port, or else the HTTPS one. Return whether the agent serves HTTPS."""
         take = self._agent.take
-        plain, secure = take(int, "ports.http") or 8500, take(int, "ports.https") or -1
+        plain, secure = self._find_port("http", 8500), self._find_port("https", 0)
         if plain > 0 or secure > 0:
             host = self._find_host("http" if plain > 0 else "https")
             self._set("http_listen", _join(host, plain if plain > 0 else secure), "ports.http")
@@ -203,7 +208,7 @@ class Conversion:
         if has_https or not self._choices.has_no_acls:
             self.values["access_file"] = str(folder / "access.toml")
         if "http_listen" in self.values:
-            has_http = (agent.take(int, "ports.http") or 8500) > 0
+            has_http = self._find_port("http", 8500) > 0
             self.values["consul_access"] = "open" if self._choices.has_no_acls else "token" if has_http else "tls"
         self._explain_access(has_acls=has_acls, has_https=has_https, needs_certificates=needs_certificates)
         if names := agent.take_all(*_TLS_NAMES):

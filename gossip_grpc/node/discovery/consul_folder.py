@@ -13,6 +13,7 @@ from gossip_grpc.errors import ConfigError, LocalError
 from gossip_grpc.gen.gossip.v1.peer_discovery_pb2 import StoredCheck, StoredRegistration
 from gossip_grpc.node.discovery import check_plans, consul_definitions, rows
 from gossip_grpc.node.discovery.consul_definitions import CHECK_FIELDS, SERVICE_FIELDS, Fields, unsupported_error
+from gossip_grpc.node.discovery.folding import CHECK_ID_PREFIX
 from gossip_grpc.node.discovery.state import Definition
 from gossip_grpc.node.discovery.table import MAX_CHECKS, MAX_MACHINE_CHECKS
 
@@ -96,7 +97,7 @@ class _Folder:
         for number, one in enumerate(nested, 1):
             try:
                 check = _convert_check(one)[1]
-                default_id = rows.CHECK_ID_PREFIX + instance.id + (f":{number}" if len(nested) > 1 else "")
+                default_id = CHECK_ID_PREFIX + instance.id + (f":{number}" if len(nested) > 1 else "")
                 check.check.id = check.check.id or default_id
                 check.check.name = check.check.name or consul_definitions.name_check(instance.service)
                 self._add_check(path, instance.id, check)
