@@ -265,8 +265,9 @@ def test_a_replacement_is_in_sync_only_once_the_next_voter_may_fail():
 
 
 def test_a_replacement_comes_in_sync_although_its_site_has_no_quorum():
+    unlisted = "at 1s join n5; at 1s join n6"  # with them, the cluster keeps its own majority
     world = play(
-        f"{DECLARED}; at 2s leave n1 disk; at 3s leave n2 disk; {grow(4, 'n3', 'n4')}",
+        f"{DECLARED}; {unlisted}; at 2s leave n1 disk; at 3s leave n2 disk; {grow(4, 'n3', 'n4')}",
         5.0 + MAX_VOTE_WAIT,
     )
     assert world.hosts["n4"].engine.sync_state.is_in_sync

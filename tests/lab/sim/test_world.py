@@ -790,7 +790,7 @@ def test_a_refused_write_is_in_the_history_with_its_reason() -> None:
     assert [write.outcome for write in sim.history.writes] == [
         "INVALID_ARGUMENT", ACKNOWLEDGED, "COUNTER_OVERFLOW", ACKNOWLEDGED, ACKNOWLEDGED,
     ]  # fmt: skip
-    assert [len(write.records) for write in sim.history.writes] == [0, 1, 0, 0, 0]
+    assert [len(write.records) for write in sim.history.writes] == [0, 1, 0, 0, 1]
 
 
 def test_the_history_notes_when_a_node_has_purged() -> None:
