@@ -31,6 +31,13 @@ def test_a_thread_may_take_two_places_of_a_semaphore(client):
         assert {first.place, second.place} == {0, 1}
 
 
+def test_a_reader_cannot_wait_to_write_after_another_reader_has_come_and_gone(client):
+    with client.lock("job", limit=5), ThreadPoolExecutor(1) as pool:
+        pool.submit(client.lock, "job", limit=5).result().release()
+        with pytest.raises(LockHeldError, match="this thread already holds"):
+            client.lock("job", wait=2)
+
+
 def test_a_hold_belongs_to_the_thread_that_has_entered_it(client):
     with ThreadPoolExecutor(1) as pool, pool.submit(client.lock, "job").result():
         with pytest.raises(LockHeldError, match="this thread already holds"):

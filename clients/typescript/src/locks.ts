@@ -1,5 +1,6 @@
 // Holds a lock, and follows its holders. LockService in lock.proto states the rules.
 
+import { AsyncLocalStorage } from "node:async_hooks";
 import { randomUUID } from "node:crypto";
 import { durationFromMs, durationMs } from "@bufbuild/protobuf/wkt";
 import { status } from "@grpc/grpc-js";
@@ -35,8 +36,20 @@ const MAX_WITHDRAWAL_WAIT = 1_000;
 /** The milliseconds behind one hold of the same client after which a wait is logged. */
 const LONG_WAIT = 5_000;
 
-/** For each client, when it was last granted each lock that it holds. A warning removes the entry. */
-const grants = new WeakMap<Connection, Map<string, { at: number }>>();
+/** A hold whose work is running. */
+interface Grant {
+  readonly connection: Connection;
+  readonly hold: Hold;
+  readonly limit: number;
+  readonly at: number;
+  hasKeptWaiter: boolean;
+}
+
+/** The grants of all clients, oldest first. */
+const grants = new Set<Grant>();
+
+/** The grants whose work has made the present call, or has started the timer or promise that makes it. */
+const enclosingGrants = new AsyncLocalStorage<readonly Grant[]>();
 
 export interface LockOptions {
   /** The milliseconds for which the lock outlives a crash of this process: 1,000 to 60,000. Default: 15,000. */
@@ -173,7 +186,8 @@ export async function runLocked<T>(
 ): Promise<T> {
   if (typeof work !== "function") throw new TypeError("the work must be a function: lock(name, work, options)");
   checkOptions(options, "ttl", "value", "wait", "limit", "signal");
-  const { ttl = 15_000, wait = Infinity } = options;
+  const { ttl = 15_000, wait = Infinity, limit = 1 } = options;
+  if (wait > 0) checkNotHeld(connection, name, limit);
   const begunAt = performance.now();
   const claim = { name, holder: randomUUID(), ttl, elapsed: () => performance.now() - begunAt, mayHold: false };
   const waiter = new Waiter(connection, name);
@@ -182,11 +196,12 @@ export async function runLocked<T>(
     if (claim.mayHold) await withdraw(connection, claim, wait ? wait + WITHDRAWAL_MARGIN - claim.elapsed() : Infinity);
     throw error;
   });
-  const [own, grant] = [grants.get(connection) ?? new Map(), { at: performance.now() }];
-  grants.set(connection, own.set(name, grant));
+  const grant = { connection, hold, limit, at: performance.now(), hasKeptWaiter: false };
+  grants.add(grant);
   let result: T;
   try {
-    result = await (async () => work(hold))().finally(() => own.get(name) === grant && own.delete(name));
+    const running = enclosingGrants.run([...listEnclosingGrants(), grant], async () => work(hold));
+    result = await running.finally(() => grants.delete(grant));
   } catch (error) {
     const loss = await hold.release(claim);
     const isLoss = error === loss || (error as Error | undefined)?.cause === loss; // Node.js wraps a signal's reason
@@ -209,11 +224,28 @@ async function withdraw(connection: Connection, claim: Claim, milliseconds: numb
   await pause(Math.max(Math.min(milliseconds, MAX_WITHDRAWAL_WAIT), 0), attempted.signal);
 }
 
-/** Only a warning, because nothing tells whether the holder awaits this acquisition, or has merely started it. */
+function listEnclosingGrants(): Grant[] {
+  return (enclosingGrants.getStore() ?? []).filter((grant) => grants.has(grant));
+}
+
+function isGrantOf(grant: Grant, connection: Connection, name: string): boolean {
+  return grant.connection === connection && grant.hold.name === name && grant.hold.isHeld;
+}
+
+/** Throws if the work under a hold would wait for that hold. */
+function checkNotHeld(connection: Connection, name: string, limit: number): void {
+  if (!listEnclosingGrants().some((one) => isGrantOf(one, connection, name) && Math.min(one.limit, limit) === 1))
+    return;
+  const message = `this call comes from the work under the lock ${name}, and would wait for itself. Locks are not reentrant, so pass the hold on, or ask again after the work`;
+  throw new GossipError(message, status.ABORTED, { reason: "LOCK_HELD" });
+}
+
+/** Logs a long wait behind a hold of the same client, once for each hold. */
 function warnOfOwnHold(connection: Connection, { name, elapsed }: Claim): void {
-  const own = grants.get(connection);
-  if (Math.min(elapsed(), performance.now() - (own?.get(name)?.at ?? Infinity)) < LONG_WAIT) return;
-  own?.delete(name);
+  if (elapsed() < LONG_WAIT) return;
+  const grant = [...grants].find((one) => isGrantOf(one, connection, name));
+  if (!grant || grant.hasKeptWaiter || performance.now() - grant.at < LONG_WAIT) return;
+  grant.hasKeptWaiter = true;
   connection.settings.warn(
     `still waiting for the lock ${name}, which this client holds itself; locks are not reentrant`,
   );

@@ -515,7 +515,7 @@ test("a suspend, which only the wall clock shows, ends a hold for good", async (
 
 test("a mistake in a transaction never makes it unconditional", async () => {
   const put = { guarded: "new" };
-  const { dot } = await client.create("guarded", "old");
+  const { dot, version } = await client.create("guarded", "old");
   const pending = client.getMany(["guarded"]);
   for (const mistake of [
     { condition: { guarded: undefined } },
@@ -531,7 +531,7 @@ test("a mistake in a transaction never makes it unconditional", async () => {
   const conditions = new Map([["guarded", undefined]]);
   await assert.rejects(client.apply({ conditions, put }), { reason: "CONDITION_FAILED" });
   await pending;
-  const guarded = { key: "guarded", value: "old", dot, expiresAt: undefined };
+  const guarded = { key: "guarded", value: "old", dot, version, expiresAt: undefined };
   assert.deepEqual(await client.getMany(["guarded", "missing"]), { guarded, missing: undefined });
 });
 
