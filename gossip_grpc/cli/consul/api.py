@@ -143,7 +143,7 @@ class Api:
             status, version, content = self._exchange_or_reconnect(method, path, body, timeout)
         except (OSError, HTTPException) as error:
             self.close()
-            raise OutageError(f"{self._place} does not respond: {error or type(error).__name__}") from None
+            raise OutageError(f"{self._place} does not respond: {str(error) or type(error).__name__}") from None
         if status == HTTPStatus.NOT_FOUND and path.startswith("kv/") and version:
             return Reply(None, version)
         if status != HTTPStatus.OK:

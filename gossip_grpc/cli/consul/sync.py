@@ -3,7 +3,7 @@
 import logging
 import re
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from itertools import product
 from typing import Any
@@ -101,6 +101,7 @@ def _parse_listen(_: click.Context, __: click.Parameter, text: str | None) -> ad
 @click.pass_context
 def sync(
     ctx: click.Context,
+    /,
     *,
     consul_url: str,
     node_url: str,
@@ -163,6 +164,7 @@ def copy_once(services: ServiceCopies, keys: KeyCopies, flows: Sequence[KeyFlow]
     names: set[str] = set()
     with report.running("the list of services", is_vital=True):
         names = list_services(name for system in services.systems for name in system.get("catalog/services"))
+    tasks: list[tuple[str, Callable[[list[str]], object]]]
     tasks = [(f"the service {name}", partial(services.copy_service, name)) for name in sorted(names)]
     tasks += [("the machines", services.delete_empty_machines)]
     tasks += [(flow.task, partial(keys.copy_keys, flow)) for flow in flows]
@@ -253,10 +255,11 @@ def _run_forever(
         _log.setLevel(logging.INFO)
         if metrics_listen is not None:
             _serve_metrics(metrics_listen, report)
+        hidden: list[str] = []
         while True:
             with report.running("the start", is_vital=True):
                 name = name or _find_name(systems)
-                _check_rights(systems[0], flows, hidden := [])
+                _check_rights(systems[0], flows, hidden)
                 break
             time.sleep(RECONNECT_INTERVAL)
         for message in hidden:

@@ -1,0 +1,1 @@
+"""A shop on five machines follows docs/leaving-consul.md under load."""
