@@ -327,6 +327,13 @@ def test_a_longer_prefix_flows_back_with_the_deletes_since_its_reversal(pair):
     assert pair.node.read_keys("") == pair.consul.read_keys("")
 
 
+def test_a_key_that_could_not_be_copied_survives_a_reversal(pair):
+    pair.node.put("app/large", b"x" * 600_000)
+    assert "cannot write the key 'app/large'" in pair.run("--keys-to-consul", "app/", "--once", code=6).stderr
+    pair.run("--keys-from-consul", "app/", "--once", code=6)
+    assert pair.node.read_keys().keys() == {"app/large"}
+
+
 def test_nodes_that_have_lost_their_data_delete_no_key_in_consul(pair):
     pair.node.put("app/a", b"1")
     pair.run("--keys-to-consul", "*", "--once")

@@ -1,9 +1,9 @@
 """Copies the keys of a prefix from one system to the other, with their deletes.
 
 A key has no room for a mark, so a ledger at the nodes names the keys that both systems share through the sync: an empty
-key under `_consul-sync/NAME/` for each. An entry is written before its copy, and deleted after it. Only a key in the
-ledger is ever deleted. Both directions use the same ledger, so deletes still follow after a prefix is reversed, and
-nodes that have lost their data delete nothing in Consul.
+key under `_consul-sync/NAME/` for each. Only a key in the ledger is ever deleted. Both directions use the same ledger,
+so deletes still follow after a prefix is reversed, and nodes that have lost their data delete nothing in Consul. An
+entry is written only after its copy, or a reversal would take a copy that has failed for a deleted original.
 """
 
 from collections.abc import Iterator, Sequence
@@ -55,15 +55,16 @@ class KeyCopies:
         originals, present = _read_keys(flow.source, flow), _read_keys(flow.target, flow)
         shared = set(filter(flow.has_key, self._read_ledger(flow.prefix)))
         locks = {key for entries in (originals, present) for key, one in entries.items() if _is_lock(one)}
-        unlisted = sorted(originals.keys() - shared - locks)
-        shared.update(self._change_ledger("set", unlisted, problems))
         puts = [
             {"Verb": "cas", "Key": key, "Value": one["Value"], "Flags": one["Flags"], "Index": _index_of(present, key)}
             for key, one in originals.items()
-            if key in shared and key not in locks and _content_of(one) != _content_of(present.get(key))
+            if key not in locks and _content_of(one) != _content_of(present.get(key))
         ]
+        failed = {step["Key"] for step in puts}
         for key in self._write(flow.target, puts, problems):
+            failed.remove(key)
             self._report.add_change(flow.target, "put", "key", key)
+        self._change_ledger("set", sorted(originals.keys() - shared - locks - failed), problems)
         # A listing lacks the keys that the token may not read, whereas this test fails for them.
         tests = [{"Verb": "check-not-exists", "Key": key} for key in sorted(shared - originals.keys() - locks)]
         gone = _run_steps(flow.source, tests, problems)
