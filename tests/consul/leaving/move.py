@@ -17,7 +17,7 @@ from tests.consul.leaving.machines import Machine
 from tests.consul.leaving.shop import Shop
 from tests.support.networks import WAIT_TIMEOUT, Network
 
-SYNC = "gossip-grpc-consul-sync"
+SYNC, KEY = "gossip-grpc-consul-sync", "/etc/gossip-grpc/cluster.key"
 
 WEB = ["10.0.0.2:8080", "10.0.0.3:8080", "10.0.0.5:8080"]
 
@@ -70,10 +70,9 @@ def check(shop: Shop, writer: Machine, banner: str) -> None:
 
 def prepare(shop: Shop) -> None:
     first, *others = shop.machines
-    first.follow("1. Convert the tokens")
+    first.follow("1. Create the secrets")
     for machine in others:
-        for name in ("/etc/gossip-grpc/cluster.key", "/etc/gossip-grpc/access.toml"):
-            shutil.copy2(first.path(name), machine.path(name))
+        shutil.copy2(first.path(KEY), machine.path(KEY))
     for machine in shop.machines:
         machine.write_shown_files("2. Convert each agent's configuration")
     with ThreadPoolExecutor(len(shop.machines)) as pool:
