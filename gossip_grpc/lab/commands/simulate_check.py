@@ -54,11 +54,13 @@ class _SeedRange(click.ParamType[range]):
 @click.option("--sites", is_flag=True, help="Generate clusters that span sites, over slow, missing and one-way paths.")
 @click.option(
     "--workload",
-    type=click.Choice(["general", "reuse", "copies", "conditions", "replacements"]),
+    type=click.Choice(["general", "reuse", "copies", "conditions", "replacements", "stops", "catalog"]),
     help="What the schedules test. `reuse` passes addresses and disks between two clusters. "
     "`copies` waits for copies and retires nodes, with disks that lag and fail. "
     "`conditions` makes conditional writes, while voters fail and change. "
-    "`replacements` replaces all data while a member is away.  "
+    "`replacements` replaces all data while a member is away. "
+    "`stops` stops nodes gracefully inside partitions. "
+    "`catalog` registers services, while their nodes restart and roll back.  "
     "[default: general, or the one that --plant needs]",
 )
 @click.option("--jobs", type=click.IntRange(1, 1024), help="Number of processes.  [default: one per CPU core]")
