@@ -20,7 +20,7 @@ from tests.support.processes import DEADLINE, NodeProcess, settle
 PACKAGE = Path(gossip_grpc.__file__).parent
 
 AT_START = {
-    "node/bare_node.py": "definitions DnsPort HttpPort",
+    "node/bare_node.py": "definitions DnsPort HttpPort ServicesFile",
     "node/daemon/process.py": "export_spans",
     "node/daemon/start.py": "logs run",
     "node/server/access/certificates.py": "check_authorities list_flaws list_issuer_names",
@@ -33,7 +33,7 @@ AT_START = {
 
 IN_THREAD = {
     "node/bare_node.py": "Metrics",
-    "node/discovery/checks.py": "h11",
+    "node/discovery/probes.py": "h11",
     "node/server/diagnostics/diagnosis.py": "metadata",
     "node/server/transport/reflection.py": "COMMENTS",
     "node/web/comparison.py": "check_member Client Seen",

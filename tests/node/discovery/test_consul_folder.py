@@ -131,10 +131,13 @@ def test_a_folder_is_bounded(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, li
 async def test_scripts_and_checks_of_the_machine_decide_as_in_consul(tmp_path: Path) -> None:
     services = "".join(f'service {{ name = "web" id = "w{n}" port = 1{n} check {{ {script(n)} }} }}' for n in range(3))
     async with Node(config(services_file=write(tmp_path, web_hcl=services))) as node:
+        checks = node.registry.state.table.checks
+        await until(lambda: sum(one.has_result for one in checks.values()) == 3)  # until then, listings get 500
         await wait_for_health(node, {"w0": "passing", "w1": "warning", "w2": "critical"})
         assert sorted(one.port for one in await node.resolve("web")) == [10, 11]
         write(tmp_path, disk_hcl=f'check {{ name = "disk" {script(2)} }}')
         await put(node, "agent/reload")
+        await until(lambda: checks["disk"].has_result)
         await wait_for_health(node, dict.fromkeys(("w0", "w1", "w2"), "critical"))
 
 
