@@ -21,7 +21,7 @@ class RecordedConsul:
     def __init__(self, tokens: dict[str, dict[str, Any]], policies: dict[str, str], **settings: object) -> None:
         listed = [{"AccessorID": f"id-{secret}", "SecretID": secret, **fields} for secret, fields in tokens.items()]
         self.documents: dict[str, Any] = {
-            "agent/self": {"Config": {"Datacenter": "dc1"}, "DebugConfig": settings},
+            "agent/self": {"Config": {"Datacenter": "dc1", "Server": True}, "DebugConfig": settings},
             "acl/tokens": listed,
             **{f"acl/token/{one['AccessorID']}": one for one in listed},
             **{f"acl/policy/{name}": {"ID": name, "Name": name, "Rules": rules} for name, rules in policies.items()},
@@ -98,6 +98,8 @@ def test_no_name_gets_a_wider_right_and_few_get_a_narrower_one(
         ('operator = "write" event_prefix "" { policy = "read" }', ("key", "a"), "deny", "operator, event"),
         (EVERYTHING + 'namespace "x" { }', ("key", "a"), "unknown", "left out"),
         (EVERYTHING + 'key "a" { policy = "never" }', ("key", "b"), "unknown", "not understood"),
+        ('key_prefix "" { policy = "WRITE" } key_prefix "" { policy = "read" }', ("key", "a"), "unknown", "understood"),
+        ('key_prefix "" { policy = "read" Policy = "write" policy = "deny" }', ("key", "a"), "unknown", "understood"),
     ],
 )
 def test_what_cannot_be_expressed_is_narrowed_and_named(
@@ -136,6 +138,22 @@ def test_each_kind_of_token_keeps_its_secret_and_its_rights() -> None:
     assert "it expires" in warnings
     assert find_level(consul.convert("role")[0], "key", "app/x", "") == "read"
     assert not consul.convert("root")[0].find_rights("", ()).is_admin  # type: ignore[union-attr]
+
+
+def test_a_legacy_token_gains_nothing_from_rules_in_the_newer_syntax() -> None:
+    rules = 'key "a" { policy = "read" } key_prefix "" { policy = "write" }'
+    access, warnings = RecordedConsul({"t": {"Rules": rules}}, {}).convert()
+    assert [find_level(access, "key", name) for name in ("ab", "b")] == ["read", "deny"]
+    assert "Consul ignores" in warnings
+
+
+def test_the_default_policy_of_a_client_agent_is_not_taken_for_that_of_the_servers() -> None:
+    consul = RecordedConsul({"t": {}}, {}, ACLDefaultPolicy="allow")
+    consul.documents["agent/self"]["Config"]["Server"] = False
+    with pytest.raises(ConfigError, match="name a server"):
+        consul.convert()
+    consul.documents["agent/self"]["DebugConfig"]["ACLDefaultPolicy"] = "deny"
+    assert find_level(consul.convert()[0], "key", "a") == "deny"
 
 
 def test_hidden_secrets_are_an_error() -> None:

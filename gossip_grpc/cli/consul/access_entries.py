@@ -26,6 +26,9 @@ class AccessEntries:
 
     Attributes:
         warnings: what could not be expressed, each with its token's name.
+
+    Raises:
+        ConfigError: the agent's default policy may be wider than that of the servers.
     """
 
     def __init__(self, consul: Api) -> None:
@@ -37,6 +40,11 @@ class AccessEntries:
         settings |= settings.get("ACLResolverSettings") or {}
         self._datacenter = agent["Config"]["Datacenter"]
         self._allows_by_default = settings.get("ACLDefaultPolicy") == "allow"
+        if self._allows_by_default and not agent["Config"].get("Server"):  # also if its files merely omit the setting
+            raise ConfigError(
+                "this agent is a client whose default_policy is allow, but the servers decide, and may deny; name a "
+                "server with --consul"
+            )
         self._needs_list = bool(settings.get("ACLEnableKeyListPolicy"))
 
     def format_file(self, default_secret: str) -> str:

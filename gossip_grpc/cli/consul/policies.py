@@ -71,6 +71,9 @@ class Permissions:
             if kind not in _CONVERTED:
                 self._others[kind] = None
                 continue
+            if is_legacy and kind != key.lower():
+                self.notes.append(f"its {key} rules are left out, because Consul ignores those in a legacy token")
+                continue
             for resource, level in _iter_rules(name, value):
                 self.add_rule(kind, resource, level, is_prefix=is_legacy or kind != key.lower())
 
@@ -157,7 +160,8 @@ def _iter_rules(policy: str, value: object) -> Iterator[tuple[str, Level]]:
     for name, bodies in (item for block in blocks for item in block.items()):
         for body in hcl.list_blocks(bodies) or [hcl.Block(0)]:
             fields = {field.lower(): given for field, given in body.items()}
-            level = Level.__members__.get(str(fields.get("policy")).upper())
-            if level is None or "sentinel" in fields or len(name) > MAX_NAME_LENGTH:
+            # Consul accepts other spellings too, but may then merge two rules to the narrower one.
+            level = next((one for one in Level if one.name.lower() == fields.get("policy")), None)
+            if level is None or len(fields) < len(body) or "sentinel" in fields or len(name) > MAX_NAME_LENGTH:
                 raise invalid
             yield name, level
