@@ -104,10 +104,23 @@ def test_a_setting_that_differs_opens_nothing_and_is_explained(
 
 
 def test_https_keeps_its_certificate_and_stays_required(tmp_path: Path) -> None:
-    values, warnings = convert(tmp_path, a=SERVER, b="ports { http = -1 https = 8501 }")
+    values, _ = convert(
+        tmp_path, a=SERVER, b="ports { http = -1 https = 8501 } tls { https { verify_incoming = false } }"
+    )
     names = "http_listen", "consul_access", "client_tls_cert", "client_tls_key"
     assert [values[name] for name in names] == ["0.0.0.0:8501", "tls", "s1.pem", "s1.key"]
+
+
+def test_a_port_that_required_client_certificates_is_closed_to_other_machines(tmp_path: Path) -> None:
+    values, warnings = convert(tmp_path, a=SERVER, b="ports { http = -1 https = 8501 }")
+    assert values["http_listen"] == "127.0.0.1:8501"
     assert "does not verify client certificates" in warnings
+    assert "set it to 0.0.0.0:8501 once" in warnings
+
+
+def test_a_null_in_a_later_file_leaves_a_setting_as_it_is(tmp_path: Path) -> None:
+    done = run(tmp_path, "--no-acls", a="acl { enabled = true }", b='{"acl": {"enabled": null}}')
+    assert (done.exit_code, "requires ACLs" in done.stderr) == (2, True)
 
 
 def test_only_the_option_opens_the_api(tmp_path: Path) -> None:

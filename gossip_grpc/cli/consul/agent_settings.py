@@ -61,7 +61,7 @@ class AgentSettings:
 
     def _merge(self, file: str, document: hcl.Block) -> None:
         for name, value in _iter_leaves("", document):
-            if name not in consul_files.DEFINITION_KEYS:
+            if name not in consul_files.DEFINITION_KEYS and value is not None:  # in Consul, null replaces nothing
                 known = self._values.get(name)
                 self._values[name] = known + value if isinstance(known, list) and isinstance(value, list) else value
                 self._files[name] = file

@@ -210,9 +210,21 @@ class Conversion:
         if "http_listen" in self.values:
             has_http = self._find_port("http", 8500) > 0
             self.values["consul_access"] = "open" if self._choices.has_no_acls else "token" if has_http else "tls"
+            if needs_certificates and not has_http:
+                self._close_http_port()
         self._explain_access(has_acls=has_acls, has_https=has_https, needs_certificates=needs_certificates)
         if names := agent.take_all(*_TLS_NAMES):
             self.notes.append(f"TLS between agents ({', '.join(names)}) is replaced by {replacement}")
+
+    def _close_http_port(self) -> None:
+        """Only client certificates have kept strangers from the rights that Consul gives to callers without a token."""
+        address = addresses.parse(self.values["http_listen"])
+        if not address.is_loopback:
+            self.values["http_listen"] = _join(_LOOPBACK, address.port)
+            self.notes.append(
+                f"http_listen is on loopback, because a node would not ask callers for a certificate; set it to "
+                f"{address} once the access file has no entry with anyone = true"
+            )
 
     def _convert_certificate(self) -> None:
         cert, key = (
@@ -247,7 +259,7 @@ class Conversion:
         if self._choices.has_no_acls and has_https:
             self.notes.append(f"your certificate needs {file}; create it with `gossip-grpc token new --role admin`")
         if needs_certificates:
-            self.notes.append("HTTPS does not verify client certificates (verify_incoming); each client needs a token")
+            self.notes.append("HTTPS does not verify client certificates (verify_incoming); give each client a token")
         if not self._choices.has_no_acls and "dns_listen" in self.values:
             self.notes.append("no ACL applies to DNS: whoever reaches dns_listen can look up all services and nodes")
 
