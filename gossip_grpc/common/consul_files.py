@@ -37,7 +37,10 @@ def read_texts(path: str) -> Texts:
 def parse_file(path: str, text: str) -> hcl.Block:
     """Parse one file, whose top-level names ignore case. Consul skips an empty one. Raises ConfigError."""
     document = hcl.parse(path, text) if text.strip() else hcl.Block(1)
-    return hcl.Block(1, ((name.lower(), value) for name, value in document.items()))
+    folded = hcl.Block(1)
+    for name, value in document.items():
+        folded.add(name.lower(), value)
+    return folded
 
 
 def _list_files(folder: Path) -> list[Path]:

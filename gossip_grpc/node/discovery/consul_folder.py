@@ -159,14 +159,14 @@ def _convert_check(block: hcl.Block) -> tuple[str, StoredCheck]:
 
 def _normalize(block: hcl.Block, objects: tuple[str, ...] = ()) -> dict[str, Any]:
     """Fold the names of fields, and take `80.0` for 80. Each of `objects` may be written as several blocks."""
-    found: dict[str, Any] = {}
+    found = hcl.Block(block.line)
     for name, value in block.items():
         folded = name.lower().replace("_", "")
         if folded in objects and isinstance(value, list) and (parts := hcl.list_blocks(value)):
             found[folded] = hcl.Block(parts[0].line, (item for part in parts for item in part.items()))
         else:
             key = folded if folded in _FOLDED_FIELDS else name  # an error must spell an unknown one as the file does
-            found[key] = int(value) if isinstance(value, float) and value.is_integer() else value
+            found.add(key, int(value) if isinstance(value, float) and value.is_integer() else value)
     return found
 
 

@@ -60,6 +60,12 @@ def script(code: int) -> str:
     return f'args = {json.dumps([sys.executable, "-S", "-c", f"raise SystemExit({code})"])} interval = "1h"'
 
 
+def test_a_block_does_not_replace_one_that_is_spelled_differently(tmp_path: Path) -> None:
+    text = 'service { name = "a" } Service { name = "b" check { ttl = "1s" } Check { ttl = "2s" } }'
+    [_, *found], _ = parse(write(tmp_path, a_hcl=text))
+    assert [(one.stored.instance.service, len(one.checks)) for one in found] == [("a", 0), ("b", 2)]
+
+
 def test_a_service_gets_consuls_defaults_in_either_syntax(tmp_path: Path) -> None:
     [_, web], _ = parse(write(tmp_path / "a", web_hcl=WEB))
     [_, same], _ = parse(write(tmp_path / "b", web_json=json.dumps(WEB_AS_JSON)) + "/web.json")
