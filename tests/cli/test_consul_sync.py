@@ -7,6 +7,7 @@ import asyncio
 import socket
 import threading
 from contextlib import closing
+from urllib.parse import parse_qs, urlsplit
 
 import pytest
 from click.testing import CliRunner
@@ -79,6 +80,23 @@ def test_a_broken_response_is_no_empty_list(response):
         access = Access(f"127.0.0.1:{listener.getsockname()[1]}")
         with closing(Api("Consul", access, is_node=False)) as api, pytest.raises(OutageError):
             api.get("kv/?recurse")
+
+
+@pytest.mark.real
+@pytest.mark.parametrize(("method", "path"), [("GET", "kv/?recurse"), ("GET", "health/service/web"), ("PUT", "txn")])
+def test_consul_must_confirm_that_what_it_reads_is_current(method, path):
+    def serve():
+        with listener.accept()[0] as connection:
+            for status in (b"405 Method Not Allowed", b"200 OK"):
+                targets.append(connection.recv(65_536).split()[1].decode())
+                connection.sendall(b"HTTP/1.1 %b\r\nContent-Length: 2\r\n\r\n[]" % status)
+
+    targets = []
+    with socket.create_server(("127.0.0.1", 0)) as listener:
+        threading.Thread(target=serve, daemon=True).start()
+        with closing(Api("Consul", Access(f"127.0.0.1:{listener.getsockname()[1]}"), is_node=False)) as api:
+            api.send(method, path)
+    assert "consistent" in parse_qs(urlsplit(targets[-1]).query, keep_blank_values=True)
 
 
 @pytest.mark.real

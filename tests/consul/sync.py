@@ -18,6 +18,7 @@ import pytest
 from click.testing import CliRunner, Result
 
 from bench.peers import programs
+from gossip_grpc.cli.consul.api import Api
 from gossip_grpc.cli.root import root
 from gossip_grpc.process.security.access import token_hash
 from tests.consul.agents import wait_until
@@ -343,7 +344,10 @@ def test_nodes_that_have_lost_their_data_delete_no_key_in_consul(pair):
 
 
 @pytest.mark.parametrize("denied", ['service "db"', 'node "far"', 'key "app/secret"'])
-def test_what_consul_hides_from_the_token_keeps_its_copy(pair, denied):
+@pytest.mark.parametrize("is_agent_lenient", [False, True])
+def test_what_consul_hides_from_the_token_keeps_its_copy(pair, denied, is_agent_lenient, monkeypatch):
+    if is_agent_lenient:  # like a client agent whose files lack the servers' default policy
+        monkeypatch.setattr(Api, "may_read", lambda *_: True)
     pair.consul.register_external("far", "db")
     pair.consul.put("app/secret", b"1")
     change_rules = pair.limit_consul(ALL_RIGHTS)

@@ -136,9 +136,31 @@ class Api:
             raise
         return len(answers) == len(asked) and all(one["Allow"] for one in answers)
 
+    def hides_instance(self, machine: str, instance_id: str) -> bool:
+        """Whether the servers have an instance that listings leave out.
+
+        A client agent answers `may_read` by its own ACL settings, which may allow more than those of the servers. A
+        transaction fails if the instance is absent, and otherwise has only the results that the token may see.
+        """
+        if self._is_node:
+            return False
+        steps = [
+            {"Node": {"Verb": "get", "Node": {"Node": machine}}},
+            {"Service": {"Verb": "get", "Node": machine, "Service": {"ID": instance_id}}},
+        ]
+        try:
+            return len(self.put("txn", steps)["Results"] or ()) < len(steps)
+        except ApiError as error:
+            if error.status == HTTPStatus.CONFLICT:
+                return False
+            raise
+
     def send(self, method: str, path: str, document: object = None, *, timeout: float = TIMEOUT) -> Reply:
         """Make a request, which must be safe to repeat. Raises ApiError."""
         body = None if document is None else json.dumps(document).encode()
+        if not self._is_node and (method == "GET" or path == "txn"):
+            # Otherwise a restarted leader responds while it replays its log, with states from long ago.
+            path += "&consistent" if "?" in path else "?consistent"
         try:
             status, version, content = self._exchange_or_reconnect(method, path, body, timeout)
         except (OSError, HTTPException) as error:

@@ -88,7 +88,9 @@ class ServiceCopies:
         """A listing may lack an original only because the token hides it. So test the token, and then read again."""
         visible = []
         for copy in stale:
-            if source.may_read([("service", copy["Service"]["Service"]), ("node", copy["Node"].removesuffix(SUFFIX))]):
+            machine, service = copy["Node"].removesuffix(SUFFIX), copy["Service"]
+            may_read = source.may_read([("service", service["Service"]), ("node", machine)])
+            if may_read and not source.hides_instance(machine, service["ID"]):
                 visible.append(copy)
             else:
                 problems.append(f"{_name_copy(copy)} stays, because the token of {source.name} hides its original")
