@@ -16,8 +16,6 @@ from gossip_grpc.core import broadcast
 from gossip_grpc.core.conditions import lock_decider
 from gossip_grpc.core.conditions.changes import Change, Outcome
 from gossip_grpc.core.conditions.locks import Hold, LockAction, LockRequest
-from gossip_grpc.core.model.limits import Limits
-from gossip_grpc.lab.sim import host as host_module
 from gossip_grpc.lab.sim.actions import Simulation
 from gossip_grpc.lab.sim.schedule import parse
 from gossip_grpc.node.discovery import catalog
@@ -32,7 +30,9 @@ class Shop:
 
     def __init__(self, profile, step, seconds):
         self.step, self.session_ttl = step, 3 * step * 1_000
-        options = f"profile={profile} declared=on interval={step // 6}s heartbeat=1h reap={35 * 24}h"
+        options = (
+            f"profile={profile} declared=on interval={step // 6}s heartbeat=1h reap={35 * 24}h room={MAX_DATA_BYTES}"
+        )
         retention = f"retention={(35 if profile == 'wan' else 1) * 24}h"
         text = f"cluster 3 {options} {retention}\nat 1s renew n1 first 1s\nend {2 * seconds}s"
         self.world = Simulation(parse(text), 1)
@@ -136,7 +136,6 @@ def measure_objects(roots, excluded):
     ],
 )
 def test_forty_periods_of_steady_use_leave_nothing_behind(profile, step, period, monkeypatch, record_property):
-    monkeypatch.setattr(host_module, "Limits", lambda **limits: Limits(max_data_bytes=MAX_DATA_BYTES, **limits))
     monkeypatch.setattr(broadcast, "MAX_RECENT_RECORDS", 50)
     monkeypatch.setattr(catalog, "MAX_RECENT_CHANGES", 10)
     monkeypatch.setattr(lock_decider, "MAX_PAST_HOLDERS", 10)

@@ -69,7 +69,7 @@ def test_batches_stay_whole_and_events_in_order_on_a_thin_link():
 
 @pytest.mark.parametrize(
     ("check", "owner", "name", "result"),
-    [("batches", writes, "fits_atomic_batch", False), ("events", EventBuffer, "_is_deliverable", True)],
+    [("batches", writes, "list_batch_sizes", ()), ("events", EventBuffer, "_is_deliverable", True)],
 )
 def test_a_torn_batch_and_an_event_that_overtakes_are_found(monkeypatch, check, owner, name, result):
     monkeypatch.setattr(owner, name, lambda *_: result)
