@@ -32,7 +32,7 @@ type lockWaiters struct {
 	lines          map[string]*list.List // of *lockWaiter
 	firstTries     list.List             // of chan struct{}, which gets an item once that try may begin
 	atNode, trying int
-	newest         sync.Map // by name, the last *Hold that was granted, until its release or a warning
+	holds          sync.Map // each granted *Hold is a key, until its release or a warning
 }
 
 // lockWaiter is an acquisition, until it calls leave.

@@ -122,10 +122,10 @@ func (c *Client) Lock(ctx context.Context, name string, options ...LockOption) (
 	h.ctx, h.cancel = context.WithCancelCause(context.WithValue(ctx, holdKey{c, name}, h))
 	h.grantedAt = time.Now()
 	stopRenewals := startRenewals(h)
-	c.lockWaiters.newest.Store(name, h)
+	c.lockWaiters.holds.Store(h, nil)
 	h.release = sync.OnceFunc(func() {
 		stopRenewals()
-		c.lockWaiters.newest.CompareAndDelete(name, h)
+		c.lockWaiters.holds.Delete(h)
 		c.unlock(ctx, request, h.Token())
 	})
 	return h, nil
@@ -197,9 +197,16 @@ func (h *Hold) acquire(ctx context.Context, request *gossipv1.LockServiceLockReq
 
 // warnOfOwnHold logs a long wait behind a hold of the same client, once for each hold.
 func (c *Client) warnOfOwnHold(name string, waitingSince time.Time) {
-	found, _ := c.lockWaiters.newest.Load(name)
-	if own, ok := found.(*Hold); ok && min(time.Since(waitingSince), time.Since(own.grantedAt)) >= longLockWait &&
-		c.lockWaiters.newest.CompareAndDelete(name, own) {
+	if time.Since(waitingSince) < longLockWait {
+		return
+	}
+	isBehind := false
+	for key := range c.lockWaiters.holds.Range {
+		if own := key.(*Hold); own.granted.Name == name && time.Since(own.grantedAt) >= longLockWait {
+			isBehind = c.lockWaiters.holds.CompareAndDelete(own, nil) || isBehind
+		}
+	}
+	if isBehind {
 		c.config.Logger.Warn("gossip: still waiting for a lock that this client holds itself; locks are not reentrant", "name", name)
 	}
 }

@@ -46,7 +46,10 @@ func TestNoLockWaitsForItsOwnClientWithoutAMessage(t *testing.T) {
 	t.Parallel()
 	nodes, _ := startCluster(t, 1)
 	client, hasLogged := connectWithLog(t, gossip.Config{Addresses: []string{nodes[0].Address}})
-	hold := must(client.Lock(bounded(t), "job"))
+	hold := must(client.Lock(bounded(t), "job", gossip.WithLockLimit(2)))
+	if err := must(client.Lock(bounded(t), "job", gossip.WithLockLimit(2))).Release(); err != nil {
+		t.Fatal(err)
+	}
 	if _, err := client.Lock(hold.Context(), "job"); gossip.Reason(err) != "LOCK_HELD" {
 		t.Fatalf("a lock under its own hold gives %v", err)
 	}

@@ -121,7 +121,7 @@ public final class HeldLock implements AutoCloseable {
       monitor.notifyAll();
     }
     stopRenewals.run();
-    connection.lockWaiters.newestHolds.remove(name(), this);
+    connection.lockWaiters.removeHold(this);
     claim.release(token());
     if (cause != null) {
       throw GossipException.aborted("LOCK_LOST", "the lock " + name() + " was lost: " + cause).withEffect(true); // the block has run

@@ -52,8 +52,8 @@ final class LockClaim {
 
   /** Follows the steps in lock.proto. */
   HeldLock acquire() {
-    HeldLock own = connection.lockWaiters.newestHolds.get(request.getName());
-    if (own != null && !giveUpAt.isExpired() && own.excludesThisThread(request.getLimit())) {
+    var holds = connection.lockWaiters.listHolds(request.getName());
+    if (!giveUpAt.isExpired() && holds.stream().anyMatch(own -> own.excludesThisThread(request.getLimit()))) {
       throw GossipException.aborted("LOCK_HELD", "this thread already holds the lock " + request.getName()
           + ", and would wait for itself. Locks are not reentrant, so pass the hold on, or close it first");
     }
@@ -74,7 +74,7 @@ final class LockClaim {
         var hold = new HeldLock(connection, this, response.getHold(), sinceSent.startLater(waited));
         if (hold.check() > hold.share(HeldLock.RENEWAL_SHARE)) { // a slow grant is repeated, which renews it
           hold.whenClosed(LockRenewals.start(connection, calls, timeout, hold));
-          connection.lockWaiters.newestHolds.put(request.getName(), hold);
+          connection.lockWaiters.addHold(hold);
           return hold;
         } else if (lastResponseAt.isExpired()) {
           throw new GossipException(Status.DEADLINE_EXCEEDED, "the site grants the lock " + request.getName() + " too slowly for its TTL; raise the TTL");
@@ -99,8 +99,8 @@ final class LockClaim {
   }
 
   private void warnOfOwnHold() {
-    HeldLock own = connection.lockWaiters.newestHolds.get(request.getName());
-    if (own != null && own.markLongWait(begunAt)) {
+    var oldest = connection.lockWaiters.listHolds(request.getName()).stream().filter(HeldLock::isHeld).findFirst();
+    if (oldest.isPresent() && oldest.get().markLongWait(begunAt)) {
       Connection.LOG.log(WARNING, "still waiting for the lock " + request.getName() + ", which this client holds itself; locks are not reentrant");
     }
   }

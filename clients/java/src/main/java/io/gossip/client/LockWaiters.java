@@ -9,10 +9,12 @@ import io.grpc.Status;
 import java.util.HashMap;
 import java.util.HashSet;
 import java.util.LinkedHashSet;
+import java.util.List;
 import java.util.Map;
 import java.util.Set;
 import java.util.concurrent.ConcurrentHashMap;
 import java.util.concurrent.CountDownLatch;
+import java.util.stream.Stream;
 
 /**
  * Limits the calls in which one client waits for locks. A connection carries 1,000 calls. If waiters took all of them, the release
@@ -31,8 +33,7 @@ final class LockWaiters {
   private static final long MIN_QUEUED_WAIT_MILLIS = 1000; // an acquisition with less time left makes its call at once
   private static final long MAX_LATE_MILLIS = 2000; // a try with less time left, and under a third of its wait, yields to a long queue
 
-  /** The last hold that the client was granted of each lock, until it is closed. */
-  final Map<String, HeldLock> newestHolds = new ConcurrentHashMap<>();
+  private final Map<String, List<HeldLock>> holds = new ConcurrentHashMap<>(); // each list is immutable
 
   private final Map<String, Set<Waiter>> lines = new HashMap<>();
   private final Set<Waiter> atNode = new HashSet<>();
@@ -145,5 +146,21 @@ final class LockWaiters {
         }
       }
     }
+  }
+
+  /** Returns the client's holds of a lock that are not closed, oldest first. A semaphore can have several. */
+  List<HeldLock> listHolds(String name) {
+    return holds.getOrDefault(name, List.of());
+  }
+
+  void addHold(HeldLock hold) {
+    holds.merge(hold.name(), List.of(hold), (earlier, added) -> Stream.concat(earlier.stream(), added.stream()).toList());
+  }
+
+  void removeHold(HeldLock hold) {
+    holds.computeIfPresent(hold.name(), (_, all) -> {
+      var others = all.stream().filter(other -> !other.equals(hold)).toList();
+      return others.isEmpty() ? null : others;
+    });
   }
 }
