@@ -284,8 +284,10 @@ async def test_a_rolling_restart_of_an_established_cluster_gives_no_servfail(mon
 async def test_a_restarted_node_gives_prometheus_no_partial_list_while_members_are_down(monkeypatch, tmp_path):
     lengthen(monkeypatch, instance_lists, "REREGISTRATION_PERIOD")
     a = Node(config(data_dir=str(tmp_path), bootstrap_window=0.1))
-    async with a, Node(config("b", a, data_dir=str(tmp_path / "b"))) as b:
-        await b.wait_ready()
+    async with a:
+        async with Node(config("b", a, data_dir=str(tmp_path / "b"))):
+            await until(lambda: a.engine.quorum.committed == {"a", "b"})
+        await until(lambda: a.engine.quorum.committed == {"a"})  # or b could be running with newer data
         await a.renew("web", 1, ttl=3600)
     async with a:
         await a.wait_ready()
