@@ -30,6 +30,9 @@ class RecordedConsul:
     def get(self, path: str) -> Any:
         return self.documents[path]
 
+    def may_list(self, secret: str, prefix: str) -> bool:
+        return not self.documents["agent/self"]["DebugConfig"].get("is_list_policy_on_at_servers")
+
     def convert(self, default_secret: str = "") -> tuple[AccessList, str]:
         text = (entries := AccessEntries(self)).format_file(default_secret)  # type: ignore[arg-type]  it only reads
         return parse_access_file("access.toml", text), "\n".join(entries.warnings)
@@ -112,7 +115,7 @@ def test_what_cannot_be_expressed_is_narrowed_and_named(
 
 def test_a_key_that_may_be_read_but_not_listed_is_left_out() -> None:
     rules = 'key_prefix "a" { policy = "read" } key_prefix "b" { policy = "list" }'
-    access, warnings = convert(rules, ACLEnableKeyListPolicy=True)
+    access, warnings = convert(rules, is_list_policy_on_at_servers=True)
     assert [find_level(access, "key", name) for name in "ab"] == ["deny", "read"]
     assert "read but not list" in warnings
 

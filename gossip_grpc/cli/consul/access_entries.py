@@ -1,7 +1,7 @@
 """Reads the tokens of a running Consul, and writes the entries of an access file for them."""
 
 from collections.abc import Iterator
-from functools import cache
+from functools import cache, partial
 from urllib.parse import quote
 
 from gossip_grpc.cli.consul.api import Api, Document
@@ -45,7 +45,6 @@ class AccessEntries:
                 "this agent is a client whose default_policy is allow, but the servers decide, and may deny; name a "
                 "server with --consul"
             )
-        self._needs_list = bool(settings.get("ACLEnableKeyListPolicy"))
 
     def format_file(self, default_secret: str) -> str:
         """Return the file. Callers without a token get the rights of the agent's default token, if it has one.
@@ -72,7 +71,8 @@ class AccessEntries:
         name = "callers without a token" if is_for_anyone else name
         identity = "anyone = true" if is_for_anyone else f'token_sha256 = "{token_hash(token["SecretID"])}"'
         head, entries = f"[[client]]\nname = {format_toml(name)}\n{identity}\n", []
-        permissions = Permissions(allows_by_default=self._allows_by_default, needs_list=self._needs_list)
+        may_list = partial(self._consul.may_list, token["SecretID"])
+        permissions = Permissions(allows_by_default=self._allows_by_default, may_list=may_list)
         try:
             is_management = self._add_token(permissions, token)
         except ConfigError as error:

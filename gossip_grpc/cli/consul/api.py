@@ -5,12 +5,13 @@ import os
 import ssl
 import threading
 from collections.abc import Iterable
-from dataclasses import dataclass
+from contextlib import closing
+from dataclasses import dataclass, replace
 from http import HTTPStatus
 from http.client import HTTPConnection, HTTPException
 from pathlib import Path
 from typing import Any, NamedTuple
-from urllib.parse import urlsplit
+from urllib.parse import quote, urlsplit
 
 from gossip_grpc.common.parsing import escape_controls, is_loopback
 from gossip_grpc.errors import ConfigError
@@ -135,6 +136,17 @@ class Api:
                 return True
             raise
         return len(answers) == len(asked) and all(one["Allow"] for one in answers)
+
+    def may_list(self, token: str, prefix: str) -> bool:
+        """Whether the servers let another token list the keys of a prefix. Raises ApiError."""
+        with closing(Api(self.name, replace(self._access, token=token), is_node=self._is_node)) as other:
+            try:
+                other.get(f"kv/{quote(prefix)}~?keys")  # a longer prefix keeps the response small
+            except ApiError as error:
+                if error.status in (HTTPStatus.FORBIDDEN, HTTPStatus.MOVED_PERMANENTLY):
+                    return False
+                raise
+        return True
 
     def hides_instance(self, machine: str, instance_id: str) -> bool:
         """Whether the servers have an instance that listings leave out.

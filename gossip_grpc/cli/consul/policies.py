@@ -6,7 +6,7 @@ and so on, for the usual characters of names.
 """
 
 import string
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from enum import IntEnum
 from typing import NamedTuple
 
@@ -45,16 +45,16 @@ class Permissions:
 
     Args:
         allows_by_default: whether `default_policy` is `allow`.
-        needs_list: whether `enable_key_list_policy` is on.
+        may_list: asks Consul whether the token may list a prefix, which depends on `enable_key_list_policy`.
 
     Attributes:
         notes: what the access file cannot express, once `convert` has run.
     """
 
-    def __init__(self, *, allows_by_default: bool, needs_list: bool) -> None:
+    def __init__(self, *, allows_by_default: bool, may_list: Callable[[str], bool]) -> None:
         self.notes: list[str] = []
         self._default = Level.WRITE if allows_by_default else Level.DENY
-        self._needs_list = needs_list
+        self._may_list = may_list
         self._rules: dict[str, Rules] = {kind: {} for kind in _CONVERTED}
         self._others: dict[str, None] = {}
 
@@ -84,8 +84,11 @@ class Permissions:
 
     def convert(self) -> tuple[Grants, Grants]:
         """Return what the token may read, and what it may write."""
-        least = Level.LIST if self._needs_list else Level.READ
-        if self._needs_list and Level.READ in self._rules["key"].values():
+        readable = [
+            name for (name, is_prefix), level in self._rules["key"].items() if is_prefix and level is Level.READ
+        ]
+        least = Level.LIST if readable and not self._may_list(min(readable, key=len)) else Level.READ
+        if least is Level.LIST:
             self.notes.append("keys that it may read but not list are left out, because a node has one right for both")
         writes = Grants(self._grant_keys(Level.WRITE), self._grant_services(Level.WRITE))
         reads = Grants(self._grant_keys(least), self._grant_services(Level.READ))
