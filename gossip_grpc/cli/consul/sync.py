@@ -260,6 +260,7 @@ def _run_forever(
             with report.running("the start", is_vital=True):
                 name = name or _find_name(systems)
                 _check_rights(systems[0], flows, hidden)
+            if name and not report.list_outages():
                 break
             time.sleep(RECONNECT_INTERVAL)
         for message in hidden:
