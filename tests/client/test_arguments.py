@@ -38,7 +38,7 @@ def test_an_address_variable_without_an_address_is_rejected(monkeypatch: pytest.
 
 
 @pytest.mark.parametrize(
-    ("name", "value"), [("token", None), ("token", 7), ("security", True), ("address", None), ("session", "abc")]
+    ("name", "value"), [("token", None), ("token", 7), ("security", True), ("address", 7), ("session", "abc")]
 )
 def test_a_client_argument_of_the_wrong_type_is_named(name: str, value: Any) -> None:
     with pytest.raises(InvalidArgumentError, match=name):

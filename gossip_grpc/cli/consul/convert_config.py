@@ -34,7 +34,7 @@ def convert_config(paths: tuple[str, ...], voters: str, *, no_acls: bool, config
     does not carry over is named in a comment, and in a warning.
 
     Examples:
-      gossip-grpc consul convert-config /etc/consul.d --voters s1,s2,s3 > node.toml
+      gossip-grpc consul convert-config /etc/consul.d --voters a,b,c > node.toml
     """
     choices = Choices(tuple(parsing.split_list(voters)), config_dir, data_dir, no_acls)
     conversion = Conversion(AgentSettings(paths), choices)

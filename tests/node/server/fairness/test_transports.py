@@ -169,7 +169,7 @@ async def test_an_http_call_whose_caller_has_given_up_is_dropped(node, monkeypat
 async def test_a_slow_upload_does_not_count_as_time_in_the_queue(node, monkeypatch):
     clock = [0.0]
     for module in (calls, http):
-        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock[0]))
+        monkeypatch.setattr(module, "time", SimpleNamespace(monotonic=lambda: clock[0], time=lambda: clock[0]))
     monkeypatch.setattr(http.HttpExchange, "is_closed_by_client", True)
     reader, writer = await asyncio.open_connection(*node.http_address.split(":"))
     head = f"POST {KV}Put HTTP/1.1\r\nhost: a\r\nexpect: 100-continue\r\ncontent-type: application/json\r\n"
