@@ -14,6 +14,7 @@ from pathlib import Path
 from gossip_grpc.cli import show
 from gossip_grpc.cli.values import count_bytes, decode_if_text
 from gossip_grpc.client import Item
+from gossip_grpc.common.paths import exists, is_file
 from gossip_grpc.core.model.limits import Limits
 from gossip_grpc.errors import ConfigError, LocalError
 
@@ -100,7 +101,7 @@ class Folder:
 
     def _read_folder(self, folder: Path, prefix: str, parents: tuple[Path, ...]) -> None:
         paths, count = self._list_paths(folder), len(self.items)
-        if ".git" in paths or (not parents and any((above / ".git").exists() for above in folder.parents)):
+        if ".git" in paths or (not parents and any(exists(above / ".git") for above in folder.parents)):
             self._checkouts[prefix] = folder
         for _, path in sorted(paths.items()):
             key = prefix + path.name
@@ -173,11 +174,11 @@ class Folder:
 
 def _list_left_out(folder: Path) -> Iterator[str]:
     """Yield the paths below a folder of a Git checkout that are committed, but that a sparse checkout omits."""
-    top = next(above for above in (folder, *folder.parents) if (above / ".git").exists())
+    top = next(above for above in (folder, *folder.parents) if exists(above / ".git"))
     try:
-        if (data := top / ".git").is_file():  # of a submodule or a further worktree
+        if is_file(data := top / ".git"):  # of a submodule or a further worktree
             data = top / data.read_text("utf-8", "surrogateescape").removeprefix("gitdir:").strip()
-        if not (data / "info" / "sparse-checkout").exists():
+        if not exists(data / "info" / "sparse-checkout"):
             return
         command = "git", "-c", "core.fsmonitor=", "ls-files", "-t", "-z"
         listed = subprocess.run(command, cwd=folder, capture_output=True, check=True, timeout=60).stdout

@@ -12,7 +12,7 @@ from gossip_grpc.errors import LocalError
 from gossip_grpc.gen.gossip.v1.peer_pb2 import DecideRequest, OwnerCall
 from gossip_grpc.node.conditions import listing_hashes, session_checks, session_names
 from gossip_grpc.node.conditions.step_messages import decode_owner_call
-from gossip_grpc.node.discovery import services_file
+from gossip_grpc.node.discovery import definitions, services_file
 from gossip_grpc.node.web.consul import transactions
 from gossip_grpc.process.security.access import Role, format_entry
 from tests.node.copies.test_copies import cut_off, heal
@@ -155,7 +155,7 @@ async def test_a_failure_counts_while_a_restarted_node_awaits_its_services_file(
     shorten(monkeypatch, services_file, "FILE_POLL_INTERVAL", 0.01)
     monkeypatch.setattr(session_checks, "SCAN_INTERVAL", 3600)
     file, disk = tmp_path / "services.toml", {"Name": "disk", "TTL": "1h", "Status": "passing"}
-    file.write_text(valid := '[[service]]\nname = "web"\nid = "web"\nport = 1\ncheck = { heartbeat = "1h" }\n')
+    file.write_text('[[service]]\nname = "web"\nid = "web"\nport = 1\ncheck = { heartbeat = "1h" }\n')
     async with Node(config(data_dir=str(tmp_path / "data"), services_file=str(file))) as node:
         await until(lambda: not node.registry.state.publisher.awaits_file)
         await put(node, "agent/check/register", disk)
@@ -164,9 +164,9 @@ async def test_a_failure_counts_while_a_restarted_node_awaits_its_services_file(
     restarted = Node(config(data_dir=str(tmp_path / "data"), services_file=str(file)))
     is_readable = asyncio.Event()
 
-    async def read_late(_: object) -> str:
+    async def read_late(_: object) -> object:
         await is_readable.wait()
-        return valid
+        return definitions.read_texts(str(file))
 
     monkeypatch.setattr(services_file.ServicesFile, "_read_file", read_late)
     async with restarted as node:
