@@ -13,7 +13,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote, urlsplit
 
-from gossip_grpc.common.parsing import escape_controls, is_loopback
+from gossip_grpc.common.parsing import escape_controls, has_controls, is_loopback
 from gossip_grpc.errors import ConfigError
 
 type Document = dict[str, Any]
@@ -96,7 +96,7 @@ class Api:
             self._host, self._port = url.hostname or "", url.port or (443 if url.scheme == "https" else 80)
             if url.scheme not in ("http", "https") or not self._host or url.path.strip("/") or url.query:
                 raise ValueError
-            if url.username is not None or not (self._host.isprintable() and " " not in self._host):
+            if url.username is not None or has_controls(self._host) or " " in self._host:
                 raise ValueError
         except ValueError:
             raise ConfigError(f"the address of {name} must be like http://HOST:PORT or https://HOST:PORT") from None

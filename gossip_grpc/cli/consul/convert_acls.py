@@ -49,7 +49,9 @@ def convert_acls(url: str, agent_config: tuple[str, ...], *, insecure: bool) -> 
         except ApiError as error:
             remedy = "set CONSUL_HTTP_TOKEN to a management token"
             if "ACL support disabled" in str(error):
-                remedy = "without ACLs, use `consul convert-config --no-acls`"
+                remedy = (
+                    "name a server with --consul. If that has no ACLs either, use `consul convert-config --no-acls`"
+                )
             fail(f"{error}; {remedy}", code=EXIT_FAILURE)
     click.echo(text)
     for warning in entries.warnings:

@@ -13,6 +13,7 @@ from urllib.parse import quote
 
 from gossip_grpc.cli.consul.api import Api, ApiError, Document, OutageError
 from gossip_grpc.cli.consul.sync_report import Report
+from gossip_grpc.common.parsing import CONTROLS
 
 MARK, SUFFIX = "gossip-grpc-copy", "-copy"
 
@@ -118,7 +119,7 @@ class ServiceCopies:
         failed = [one for one in entry["Checks"] or () if one["Status"] != "passing"]
         status = "critical" if any(one["Status"] != "warning" for one in failed) else _STATUSES[bool(failed)]
         causes = sorted(f"{one['Name']}: {one.get('Output') or one.get('Notes') or one['Status']}" for one in failed)
-        output = "".join(letter if letter.isprintable() else " " for letter in "; ".join(causes)[:_MAX_OUTPUT_LENGTH])
+        output = CONTROLS.sub(" ", "; ".join(causes)[:_MAX_OUTPUT_LENGTH])
         machine = entry["Node"] | {
             "Node": entry["Node"]["Node"] + SUFFIX,
             "Meta": (entry["Node"].get("Meta") or {}) | {MARK: self._name},
