@@ -168,7 +168,7 @@ class Api:
             raise
 
     def send(self, method: str, path: str, document: object = None, *, timeout: float = TIMEOUT) -> Reply:
-        """Make a request, which must be safe to repeat. Raises ApiError."""
+        """Make a request, which must be idempotent. Raises ApiError."""
         body = None if document is None else json.dumps(document).encode()
         if not self._is_node and (method == "GET" or path == "txn"):
             # Otherwise a restarted leader responds while it replays its log, with states from long ago.
